@@ -82,6 +82,7 @@ def search_register(operations: Sequence[Operation]) -> bool:
     return explained(tuple(one for one in operations if not one.failed), None)
 
 
+@pytest.mark.sweep(quick=0)
 def test_zones_find_what_a_search_finds() -> None:
     rng = random.Random(28)
     verdicts = []
@@ -147,6 +148,7 @@ def search_log(history: History) -> bool:
     return explained((*history.produces, *history.listings), 0)
 
 
+@pytest.mark.sweep(quick=0)
 def test_order_and_staleness_find_what_a_search_finds() -> None:
     rng = random.Random(610)
     verdicts = []

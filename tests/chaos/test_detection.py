@@ -252,6 +252,7 @@ def test_a_producer_that_calls_refused_whatever_it_gives_up(monkeypatch: pytest.
     assert "was refused, and is in the log" in first_failure().message
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_subscription_that_leaves_a_record_out(monkeypatch: pytest.MonkeyPatch) -> None:
     answer = LogSubscription._answer
 
@@ -263,6 +264,7 @@ def test_a_subscription_that_leaves_a_record_out(monkeypatch: pytest.MonkeyPatch
     assert "is pushed where" in first_failure().message
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_follower_that_tells_where_the_log_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     def anybody(
         self: ListOffsetsHandler, found: Found, wanted: pb.ListOffsetsPartition, reservation: Reservation, done: Done

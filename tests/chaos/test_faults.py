@@ -379,6 +379,7 @@ def test_a_node_that_is_down_is_not_killed_again_but_another_one(tmp_path: Path)
     on_stage(tmp_path, play)
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("kind", ["kill", "kill_all", "power_cut_all"])
 def test_a_kill_while_all_are_down_waits_for_one_that_is_up(tmp_path: Path, library: Path, kind: str) -> None:
     async def play(scene: Scene) -> None:
@@ -633,6 +634,7 @@ def test_two_delays_of_one_way_add_up_and_end_by_themselves(tmp_path: Path) -> N
     on_stage(tmp_path, play)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("kind", DISKS)
 def test_what_is_done_to_a_disk_is_told_exactly_and_is_drawn_from_its_seed(tmp_path: Path, kind: str) -> None:
     harms = []
@@ -697,6 +699,7 @@ def test_what_the_kernel_answers_shows_and_is_as_before_when_it_is_over(
     on_stage(tmp_path, play, library)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_victim_that_is_down_cannot_read_once_it_starts_and_no_other_node_takes_its_place(
     tmp_path: Path, library: Path
 ) -> None:
@@ -714,6 +717,7 @@ def test_a_victim_that_is_down_cannot_read_once_it_starts_and_no_other_node_take
     on_stage(tmp_path, play, library)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("kind", POWER)
 def test_a_power_cut_tells_what_was_lost(tmp_path: Path, library: Path, kind: str) -> None:
     async def play(scene: Scene) -> None:
@@ -733,6 +737,7 @@ def test_a_power_cut_tells_what_was_lost(tmp_path: Path, library: Path, kind: st
     on_stage(tmp_path, play, library)
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("kind", POWER)
 def test_a_power_cut_that_took_nothing_did_not_bite(
     tmp_path: Path, library: Path, monkeypatch: pytest.MonkeyPatch, kind: str
@@ -748,6 +753,7 @@ def test_a_power_cut_that_took_nothing_did_not_bite(
     on_stage(tmp_path, play, library)
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_power_goes_without_waiting_for_another_sync_where_one_hangs_already(
     tmp_path: Path, library: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -766,6 +772,7 @@ def test_the_power_goes_without_waiting_for_another_sync_where_one_hangs_already
     on_stage(tmp_path, play, library)
 
 
+@pytest.mark.sweep(quick=0)
 def test_before_all_lose_their_power_the_disks_of_a_majority_are_busy(tmp_path: Path, library: Path) -> None:
     async def play(scene: Scene) -> None:
         fault = made(scene, "power_cut_all", nodes=[1, 3], busy_seconds=1000)

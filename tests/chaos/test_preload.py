@@ -265,6 +265,7 @@ os.fsync(os.open('.', os.O_RDONLY))
 """
 
 
+@pytest.mark.sweep(quick=0)
 def test_what_one_of_several_syncs_at_a_time_has_made_safe_stays_safe(preload: Preload, data: Path) -> None:
     run(preload, data, SYNC_TOGETHER + DIES)
     assert lose_unsynced(preload, data, AllLost()) == {"changes": 0, "undone": 0, "tails": []}
@@ -286,6 +287,7 @@ print('went on')
 """
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_name_that_several_remove_at_a_time_is_gone_for_all_but_one(preload: Preload, data: Path) -> None:
     assert run(preload, data, REMOVE_TOGETHER) == "went on\n"
 

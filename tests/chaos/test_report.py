@@ -158,6 +158,7 @@ def test_the_applications_rates_are_drawn_and_its_names_stay_text() -> None:
     assert "<b>" not in text
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.usefixtures("without_matplotlib")
 def test_the_programs_output_stands_between_the_faults_as_text() -> None:
     history = struck(("kill", 2, 4, ["node 1"]), application={"command": ["app"], "exit_code": 0, "overdue": False})

@@ -100,6 +100,7 @@ def test_a_client_that_ends_by_itself_is_named_with_its_last_words(tmp_path: Pat
         asyncio.run(until_seen())
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.usefixtures("without_matplotlib")
 def test_a_run_whose_client_gives_up_is_judged_and_shows_a_bug(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(WORKLOADS, "log", replace(WORKLOADS["log"], module="quorumlog.chaos.no_such_workload"))

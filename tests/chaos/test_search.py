@@ -15,6 +15,7 @@ from tests.raft.script import run_script
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(
     ("bounds", "goals"),
     [
@@ -53,6 +54,7 @@ def test_a_depth_that_was_broken_off_does_not_count_as_searched() -> None:
     assert broken_off.depth == whole.depth == 4
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_same_bounds_reach_the_same_states() -> None:
     first, second = Search(Bounds(nodes=3, depth=6)), Search(Bounds(nodes=3, depth=6))
     first.run()

@@ -95,6 +95,7 @@ def test_one_partition_moves_megabytes_per_round_trip():
     play(act, nodes=1)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_transaction_adds_its_partitions_together_and_commits_in_five_steps():
     async def act(scene):
         async def commit():

@@ -148,6 +148,7 @@ def test_short_jobs_share_requests(monkeypatch, kind, concurrency, partitions):
         assert program.held_max <= 2 * 512
 
 
+@pytest.mark.sweep(quick=0)
 def test_jobs_of_a_few_milliseconds_share_requests_and_do_not_each_wake_the_stream(monkeypatch):
     requests = calls_of(monkeypatch, workers.Workers, "on_request")
     wakings = calls_of(monkeypatch, WorkSession, "_can_wait")
@@ -160,7 +161,7 @@ def test_jobs_of_a_few_milliseconds_share_requests_and_do_not_each_wake_the_stre
         assert len(wakings) < 1000 * 0.7
 
 
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("partitions", [1, 3])
 @pytest.mark.parametrize("hands_over_from", [0, 150])
 def test_a_loop_that_hands_jobs_to_tasks_gets_one_for_each_partition(partitions, hands_over_from):
@@ -240,6 +241,7 @@ def test_it_shrinks_when_the_queue_gets_a_limit():
         assert (program.held_max, program.numbers) == (1, list(range(len(program.jobs))))
 
 
+@pytest.mark.sweep(quick=0)
 def test_large_jobs_are_held_by_their_size():
     @with_jobs(0)
     async def _(scene):
@@ -318,6 +320,7 @@ def test_a_job_that_kills_its_workers_is_dead_lettered_and_costs_no_other_an_att
         assert ((await scene.client.queues.describe("q.dead")).ready, last.process.alive) == (1, True)
 
 
+@pytest.mark.sweep(quick=0)
 def test_with_slow_jobs_from_several_partitions_a_crash_costs_only_the_running_one():
     @with_jobs(3, partitions=3)
     async def _(scene):

@@ -10,6 +10,7 @@ from tests.outages.scenes import Scene, broker_of, play
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
+@pytest.mark.sweep(quick=0)
 def test_idle_nodes_rarely_run_and_still_spread_leader_hints(monkeypatch):
     monkeypatch.setattr("quorumlog.chaos.outages.sites.COORDINATED_SHARE", 1.0)
     runs, pump = [], Broker.pump

@@ -82,6 +82,7 @@ def test_nodes_that_were_all_wiped_one_after_another_found_a_new_cluster() -> No
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_wiped_nodes_found_a_new_cluster_once_the_former_is_stopped_and_they_are_restarted() -> None:
     async def act(scene: Scene) -> None:
         first, second, last = scene.site.machines
@@ -126,7 +127,7 @@ def test_the_metadata_group_is_not_said_to_be_missing_when_its_leader_is_to_be_c
     play(act)
 
 
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("timeout", [1.0, None, 5.0])
 def test_a_wrong_address_is_blamed_and_not_the_leader_that_waits_for_it(timeout: float | None) -> None:
     async def act(scene: Scene) -> None:

@@ -175,6 +175,7 @@ def test_a_member_commits_at_the_next_coordinator(fault: str) -> None:
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_member_that_has_nothing_to_say_finds_the_next_coordinator_when_a_ping_is_missing() -> None:
     async def act(scene: Scene) -> None:
         first, second = (scene.client.consumer("t", group="g") for _ in range(2))
@@ -187,7 +188,7 @@ def test_a_member_that_has_nothing_to_say_finds_the_next_coordinator_when_a_ping
 
 
 @pytest.mark.parametrize("fault", ["blocked", "powerless", "alone", "resetting", "dead"])
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=0)
 def test_a_member_whose_farewell_is_lost_says_it_again_so_that_its_partitions_are_read_on(fault: str) -> None:
     async def act(scene: Scene) -> None:
         leaving, staying = (scene.client.consumer("t", group="g") for _ in range(2))
@@ -275,6 +276,7 @@ async def unwelcomed(scene: Scene) -> Consumer:
     return member
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_member_that_is_let_in_and_not_told_so_gets_its_partitions_from_the_next_coordinator() -> None:
     async def act(scene: Scene) -> None:
         member = await unwelcomed(scene)
@@ -285,6 +287,7 @@ def test_a_member_that_is_let_in_and_not_told_so_gets_its_partitions_from_the_ne
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_such_a_member_leaves_as_well() -> None:
     async def act(scene: Scene) -> None:
         member = await unwelcomed(scene)

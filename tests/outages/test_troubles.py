@@ -101,6 +101,7 @@ def test_a_wrong_clock() -> None:
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_replica_that_falls_behind_until_it_has_caught_up() -> None:
     async def act(scene: Scene) -> None:
         leader = scene.leader()
@@ -118,6 +119,7 @@ def test_a_replica_that_falls_behind_until_it_has_caught_up() -> None:
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_group_whose_member_hangs_and_then_is_gone() -> None:
     async def act(scene: Scene) -> None:
         asked = scene.site.machines[0]

@@ -223,6 +223,7 @@ def test_expired_offsets_and_accepted_gaps_follow_reset(new_topic, read):
     assert read(topic, reset="latest") == span(10, 20)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_time_within_an_accepted_gap_does_not_pass_over_it(new_topic, read):
     topic = new_topic().fill(10)
     topic.send(20)
@@ -335,6 +336,7 @@ def test_the_consume_command_starts_within_the_files(node, new_topic, tmp_path, 
     assert consume("-o", "2", "--skip-gaps", "--until", "end") == span(10, 23)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_group_is_reset_into_the_files(node, new_topic, read, tmp_path):
     topic = new_topic().fill(10, 10)
     topic.send(3)
@@ -367,6 +369,7 @@ def test_a_partition_that_retention_emptied_before_archiving_began_lacks_no_file
     assert read(topic) == [2, 3, 4]
 
 
+@pytest.mark.sweep(quick=0)
 def test_an_aborted_record_does_not_decide_where_a_read_from_a_time_begins(client, new_topic, read):
     topic = new_topic()
     with client.producer(transactional_id=topic.name) as producer, suppress(InterruptedError), producer.transaction():

@@ -190,6 +190,7 @@ def test_a_restored_commit_of_another_archive_holds_all_records_until_that_has_g
         assert read(client, "logs") == []
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_trim_spares_records_whose_file_in_the_older_chain_is_missing_but_not_expired_ones(make_cluster, tmp_path):
     cluster = make_cluster(1).up()
     archive = Archive(cluster, tmp_path / "lake")

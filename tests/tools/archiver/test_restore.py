@@ -81,6 +81,7 @@ def test_records_come_back_as_they_were_although_their_topic_is_gone(client, new
     assert client.topics.describe(topic.name).configs["retention.ms"] == "-1"
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_record_that_fits_a_topic_only_when_compressed_comes_back(client, new_topic, restore, tmp_path):
     topic = new_topic()
     client.topics.delete(topic.name)

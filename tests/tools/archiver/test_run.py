@@ -148,6 +148,7 @@ def test_keep_spares_the_files_that_a_group_has_yet_to_read(client, archive):
     until(lambda: archive.run("spared", "--keep", "1s") and archive.values("spared") == [2, 3, 4], "the rest expires")
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_service_follows_added_partitions_outlasts_its_store_and_stores_the_rest_on_sigterm(client, archive):
     client.topics.create("served")
     with archive.service("served", "--local", "0s", "--file-size", "10kB") as process:
@@ -254,6 +255,7 @@ def test_a_trim_spares_records_whose_file_has_gone_since_it_was_written(client, 
     assert read(client, "unsafe") == []
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_service_notices_that_its_only_file_has_gone(client, archive):
     client.topics.create("unmounted")
     send(client, "unmounted", [0])

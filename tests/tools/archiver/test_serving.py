@@ -148,6 +148,7 @@ def test_a_table_takes_the_newer_of_two_archived_values_after_its_keys_have_move
         assert dict(table) == dict.fromkeys(timestamps, b"1") | {b"last": b"2"}
 
 
+@pytest.mark.sweep(quick=0)
 def test_backups_and_share_groups_tell_of_what_only_the_archive_has(cluster, archive, tmp_path):
     client = cluster.native
     topic = cluster.topic()

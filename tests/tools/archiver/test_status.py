@@ -66,6 +66,7 @@ def test_the_archivers_own_user_learns_that_it_is_silent_and_is_never_refused(si
     assert (code, codes(output)) == (1, ["ARCHIVE_STALLED"])
 
 
+@pytest.mark.sweep(quick=0)
 def test_only_the_named_topics_are_judged(site, run_as):
     create(site.native, "sound", "stuck")
     assert run_as("admin", "run", "sound", "stuck", "--until-idle")[0] == 0
@@ -108,6 +109,7 @@ def test_a_topic_that_no_archiver_reports_on_is_named(site, run_as, tmp_path):
     assert "resumed" not in warning
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_failure_at_a_later_topic_does_not_disown_the_lag_that_is_shown(site, run_as):
     create(site.native, "open", "secret")
     assert run_as("admin", "run", "open", "secret", "--until-idle")[0] == 0

@@ -30,6 +30,7 @@ def archive(node, tmp_path):
     return Archive(node, tmp_path / "lake")
 
 
+@pytest.mark.sweep(quick=0)
 def test_topics_that_were_deleted_or_compacted_stop_no_other_and_deleted_ones_expire(client, archive):
     topics = ["stays", "deleted", "empty", "compacted"]
     for topic in topics:

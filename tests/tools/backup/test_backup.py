@@ -327,6 +327,7 @@ def test_keep_spares_the_backup_of_an_unfinished_restore(cluster, client, tmp_pa
     client.topics.delete("spared")
 
 
+@pytest.mark.sweep(quick=0)
 def test_an_amqp_queue_gets_its_bindings_back_but_a_copy_gets_none(cluster, client, tmp_path):
     client.amqp.create_vhost("shop")
     parameters = pika.URLParameters(cluster.amqp_urls[0])
@@ -385,6 +386,7 @@ def test_a_copy_keeps_old_messages_and_sends_none_to_a_live_exchange(cluster, cl
         assert client.topics.describe(name).configs["retention.ms"] == retention
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_copy_keeps_pending_dead_letters_and_outlives_its_first_consumer(cluster, client, tmp_path):
     stuck = {"x-dead-letter-exchange": "missing", "x-dead-letter-strategy": "at-least-once"}
     with pika.BlockingConnection(pika.URLParameters(cluster.amqp_urls[0])) as connection:

@@ -145,6 +145,7 @@ def mirror_into(capsys, tmp_path):
         assert "Traceback" not in log
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_mirror_of_one_topic_takes_the_registry_along_and_promotes_it(site, mirror_into):
     east, west = site(), site()
     east.write("orders", "a")

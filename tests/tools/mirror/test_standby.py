@@ -533,7 +533,7 @@ def test_a_restore_makes_a_mirrored_topic_a_stream_again_but_no_other_topic(east
     assert [(one.name, one.ready) for one in west.native.activity.queues()] == [(copied, 2)]
 
 
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("onto_mirror", [False, True])
 def test_a_restore_leaves_temporary_groups_out(mirror_into, tmp_path, onto_mirror):
     with KafkaCluster(1) as source, KafkaCluster(1) as target:

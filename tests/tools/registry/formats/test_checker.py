@@ -63,6 +63,7 @@ def test_one_child_at_low_priority_judges_each_level():
     asyncio.run(run())
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_child_that_exceeds_its_time_or_is_abandoned_or_killed_is_replaced():
     async def run():
         async with Checker(cpu_seconds=0.5) as checker:
