@@ -6,7 +6,6 @@ A few short seeds; `make sim` runs as many long ones as you like, and `python -m
 import os
 import subprocess
 import sys
-from functools import cache
 
 import pytest
 
@@ -25,17 +24,12 @@ ALL_OPTIONS_SEED = 18659
 """It draws every option and every kind of fault, and is cheap: three nodes, slow ticks and one producer."""
 
 
-@cache
-def outcome_of(seed):
-    return perform(Job(seed, seconds=SECONDS))
-
-
 @pytest.mark.sweep(quick=0)  # CI runs `make sim`, with new seeds
 @pytest.mark.parametrize("first", range(0, SEEDS, 4))
 def test_every_acknowledged_record_is_there_once_and_in_order_on_every_replica(first: int) -> None:
     tally = Tally()
     for seed in range(first, first + 4):
-        outcome = outcome_of(seed)
+        outcome = perform(Job(seed, seconds=SECONDS))
         assert outcome.verdict is Verdict.GREEN, f"{outcome.story}\nagain: {outcome.command}"
         tally.add(outcome)
     # Green runs in which nothing happened would prove nothing.
@@ -50,6 +44,7 @@ def test_some_seeds_converge_without_nodes_that_stay_dead_and_some_with_all() ->
     assert {outcome.counts.get("healed_without_some", 0) for outcome in outcomes} == {0, 1}
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_a_cluster_of_one_or_two_nodes_keeps_its_promises_too(nodes: int) -> None:
     outcome = perform(Job(7, nodes, SECONDS))
@@ -57,15 +52,24 @@ def test_a_cluster_of_one_or_two_nodes_keeps_its_promises_too(nodes: int) -> Non
 
 
 @pytest.mark.sweep(quick=1)
-@pytest.mark.parametrize("seed", [ALL_OPTIONS_SEED, 1, 12])
+@pytest.mark.parametrize(
+    "job",
+    [
+        pytest.param(Job(ALL_OPTIONS_SEED, nodes=1, seconds=1.0), id="small"),
+        *(pytest.param(Job(seed, seconds=SECONDS), id=str(seed)) for seed in (ALL_OPTIONS_SEED, 1, 12)),
+    ],
+)
 @pytest.mark.processes
-def test_the_same_seed_gives_the_same_trace_whatever_the_hash_seed(seed: int) -> None:
-    here = outcome_of(seed).trace
-    command = [sys.executable, "-m", "quorumlog.chaos.sim", "--seed", str(seed), "--seconds", str(SECONDS)]
+@pytest.mark.timeout(0)  # each run has its own limit, which counts CPU time
+def test_the_same_seed_gives_the_same_trace_whatever_the_hash_seed(job: Job) -> None:
+    outcome = perform(job)
+    assert outcome.verdict is Verdict.GREEN, outcome.story
+    command = [sys.executable, "-m", "quorumlog.chaos.sim"]
+    command += ["--seed", str(job.seed), "--nodes", str(job.nodes), "--seconds", str(job.seconds)]
     hash_seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"  # another than this process has
     environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-    assert f"trace {here}" in done.stdout, f"PYTHONHASHSEED={hash_seed}: {done.stdout} {done.stderr}"
+    assert f"trace {outcome.trace}" in done.stdout, f"PYTHONHASHSEED={hash_seed}: {done.stdout} {done.stderr}"
 
 
 @pytest.mark.sweep(quick=0)
@@ -80,9 +84,10 @@ def test_every_option_does_its_work_and_is_counted(monkeypatch):
     assert counted in tally.last_line()
 
 
+@pytest.mark.sweep(quick=0)  # `make sim` has these clients in some of its seeds
 def test_publish_and_consume_lose_repeat_and_reorder_nothing_under_faults():
     assert set(draw_options(ALL_OPTIONS_SEED).names) == set(NAMES)
-    outcome = outcome_of(ALL_OPTIONS_SEED)
+    outcome = perform(Job(ALL_OPTIONS_SEED, seconds=SECONDS))
     assert outcome.verdict is Verdict.GREEN, outcome.story
     assert outcome.counts["stream_acks"]
     assert sum(times for name, times in outcome.counts.items() if name.startswith("fault ")) >= 2
