@@ -74,6 +74,7 @@ def test_the_queue_type_decides_which_policy_matches_and_whose_overflow_wins():
         assert [catalogue.queues[name].policy.max_length for name in "tq"] == lengths
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_policy_raises_the_time_out_of_a_running_consumer_and_expires_an_idle_queue():
     world = founded()
     world.nodes[1].broker.config = replace(world.nodes[1].broker.config, amqp_consumer_timeout_seconds=2)
@@ -149,6 +150,7 @@ def test_due_messages_overflow_into_the_dead_letter_exchange():
     assert reader.bodies(2) == NUMBERS[1:3]
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_blocked_delayed_exchange_is_not_reported_as_dead_letters_or_an_unused_queue(monkeypatch):
     monkeypatch.setattr("quorumlog.node.queues.eviction.DYING_MAX", 1)
     monkeypatch.setattr("quorumlog.node.broker.queues.findings.OLD_MS", 0)

@@ -52,6 +52,7 @@ def restored(source, queue):
     return world
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_restore_ends_the_long_leases_of_the_old_clusters_workers():
     put(source := with_queue(with_topic()[0], topic="t"), record(b"job"))
     (worker := Worker(source, 1)).session.lease_ms = 3_600_000

@@ -53,6 +53,7 @@ def test_a_checkpoint_outlives_cleaning_and_is_imported_exactly_once(seed):
     assert offsets_on_all_replicas(world) == offsets_on_all_replicas(source)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_huge_start_offset_and_a_timer_that_is_overdue():
     world, start = restoring(1), 10**10
     state = PartitionSnapshot(next_offset=start, log_start_offset=start)

@@ -217,6 +217,7 @@ def test_a_bug_in_a_consumers_cursor_is_caught(bug, symptom, monkeypatch):
         run_with_bug()
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_consumer_delivers_its_buffer_up_to_its_stop_and_then_its_error():
     consumer = SlowConsumer()
     consumer.cursor.stop = 3

@@ -71,6 +71,7 @@ def test_clients_are_sent_to_the_other_nodes_until_the_cut_heals(ways):
     assert (listed(world, node, ""), lets_in(world, node), why_not_ready(node.api.host)) == ([1, 2, 3], True, None)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_node_behind_one_cut_link_stays_listed():
     world = cluster()
     cut(world, 1, 3, "both")

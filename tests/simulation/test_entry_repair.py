@@ -227,6 +227,7 @@ def groups_of(node: SimNode) -> list[int]:
     return replicas_by_wholeness(node.database.storage, bytes(16))[0]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("group", ["partition", "__cluster"])
 def test_a_replica_whose_log_lost_its_ends_begins_anew_and_is_whole_again(group: str) -> None:
     world, node = filled()
@@ -352,6 +353,7 @@ def test_who_cannot_read_the_end_of_its_log_takes_no_batch_that_may_stand_there_
     assert values_on(world, leader(world)) == [b"once"]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("fetch_format", [pb.BATCHES, pb.ROWS])
 def test_records_of_a_later_release_are_refused_to_readers_where_a_later_fold_stands_for_them(
     fetch_format: pb.FetchFormat.ValueType,
@@ -468,6 +470,7 @@ def test_entries_of_a_replica_that_is_forgotten_otherwise_keep_no_node_from_star
     assert replica_of(one).machine.snapshot() == replica_of(node).machine.snapshot()
 
 
+@pytest.mark.sweep(quick=0)
 def test_damage_of_what_nobody_has_any_more_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
     snapshot_often(monkeypatch)
     world, node, one = cut_everywhere_else()
@@ -664,6 +667,7 @@ def test_what_many_groups_lack_is_read_for_them_by_and_by(monkeypatch: pytest.Mo
     assert max(sent.values()) <= 5
 
 
+@pytest.mark.sweep(quick=0)
 def test_an_entry_that_the_other_replica_lacks_too_holds_up_none_behind_it() -> None:
     world, node = filled()
     one, gone = others(world, node)

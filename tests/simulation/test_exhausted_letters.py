@@ -105,6 +105,7 @@ def exhaust_by_leases(world, queue, topic):
     world.run(5)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_rocketmq_group_without_dead_letters_keeps_what_an_operators_limit_exhausts():
     world, _ = with_topic()
     name = group_queue_name(ROCKETMQ_GROUP, "shop", "t")
@@ -133,6 +134,7 @@ def limit_queues(world, count):
     world.run(1)
 
 
+@pytest.mark.sweep(quick=0)
 def test_at_the_limit_on_queues_a_letter_waits_and_says_why():
     world, client, _ = with_queue(arguments=ONE_ATTEMPT)
     limit_queues(world, 1)

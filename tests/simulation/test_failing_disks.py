@@ -119,6 +119,7 @@ def test_a_term_that_never_reached_the_votes_file_may_go_with_its_block() -> Non
     heals(world, node)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("family", Family)
 def test_a_node_does_without_scans_where_the_first_block_of_a_table_is_bad(family: Family) -> None:
     world, node = watched()

@@ -55,6 +55,7 @@ def test_a_full_node_that_does_not_lead_sends_producers_on() -> None:
     assert (refused.code, refused.leader.node_id) == (pb.NOT_LEADER, node.node_id)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_partition_on_its_way_to_a_node_stays_where_it_is_while_the_disk_there_is_full() -> None:
     world = world_of(4)
     settled(world)
@@ -116,6 +117,7 @@ def test_no_node_is_drained_onto_a_full_one() -> None:
     assert f"nodes {spare.node_id} are down, full or being drained" in answer(world, answers).error.message
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_full_node_is_not_given_its_leadership_back() -> None:
     world, _ = with_topic(pace=Pace())
     world.run(2 * BALANCE_SECONDS)  # until the preferred replica leads

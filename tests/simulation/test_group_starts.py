@@ -287,6 +287,7 @@ def test_a_member_whose_connection_breaks_gets_its_starts_if_its_heartbeats_go_o
     assert member.offsets(2) == [5, 5]
 
 
+@pytest.mark.sweep(quick=0)
 def test_of_a_request_for_offsets_that_was_given_up_and_its_retry_only_the_retry_is_watched(monkeypatch):
     answer_late(monkeypatch, seconds=1.5)
     world, _ = with_history(5, 5)
@@ -303,6 +304,7 @@ def test_of_a_request_for_offsets_that_was_given_up_and_its_retry_only_the_retry
     assert member.offsets(2) == [5, 5]
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_retry_does_not_wait_again_for_a_leader_that_has_not_answered(monkeypatch):
     serve = StartWatches._serve
 
@@ -325,6 +327,7 @@ def test_a_retry_does_not_wait_again_for_a_leader_that_has_not_answered(monkeypa
     assert member.offsets(3) == [5, 5, NONE]
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_quick_restart_waits_for_the_start_of_the_run_before():
     world, _ = with_history(5, 5)
     first = Reader(world)
@@ -337,6 +340,7 @@ def test_a_quick_restart_waits_for_the_start_of_the_run_before():
     assert Reader(world).join(2) == [5, 5]
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_repeated_request_for_offsets_waits_for_a_start_too():
     world, _ = with_history(5, 5)
     member = Reader(world)
@@ -376,6 +380,7 @@ def test_only_a_member_that_may_read_a_topic_makes_its_group_hold_it(operation):
     assert starts == ({topic_id: {0: 0}} if operation == "read" else {})
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_busy_leader_still_gives_starts(monkeypatch):
     answer_late(monkeypatch, seconds=2.5)
     world, _ = with_history(5, 5)
@@ -387,6 +392,7 @@ def test_a_busy_leader_still_gives_starts(monkeypatch):
     assert member.offsets(2) == [5, 5]
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_leader_that_moves_during_the_watch_costs_only_its_own_partitions_start():
     world, _ = with_history(5, 5, 5)
     member = Reader(world)

@@ -231,6 +231,7 @@ def test_doctor_warns_before_a_topic_refuses_another_consume_group(monkeypatch):
         assert reported(world, "limit queues_per_topic", Metric.LIMIT_USED).severities == severities
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("constant", "limit", "when"),
     [

@@ -8,6 +8,7 @@ from tests.simulation.scenes import acked, batch, leader, others, produce, value
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(
     ("noted", "witnessed", "kept"),
     [

@@ -56,6 +56,7 @@ def campaign(node: SimNode) -> None:
     node.pump()
 
 
+@pytest.mark.sweep(quick=0)
 def test_votes_that_were_shared_are_asked_for_again_at_once(world: World) -> None:
     node = leader(world)
     left = others(world, node)
@@ -162,6 +163,7 @@ def test_a_leader_that_cannot_write_for_long_is_replaced_also_where_all_replicas
     acked(world, produce(leader(world), batch([b"b"])))
 
 
+@pytest.mark.sweep(quick=0)
 def test_nodes_that_stand_still_together_do_not_take_each_other_for_lost(world: World) -> None:
     before = terms(world)
     for node in world.nodes.values():  # as when all of them apply the birth of a thousand partitions

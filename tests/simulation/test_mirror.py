@@ -127,6 +127,7 @@ def test_a_copied_commit_never_replaces_one_that_was_made_here():
     assert commit(4, False) == commit(8, True) == (4, 9, False)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_backup_taken_while_gaps_are_filled_is_restored_as_an_ordinary_topic():
     world = mirrored()
     append(world, sparse(5, [0, 2]), end_offset=20)
@@ -208,6 +209,7 @@ def test_a_copy_follows_the_log_start_only_as_far_as_its_own_groups_have_read():
     assert log_start(world) == 3
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_held_copy_on_a_filling_disk_still_refuses_under_a_new_leader(monkeypatch):
     def copy_next():
         end = replica_of(leader(world)).high_watermark

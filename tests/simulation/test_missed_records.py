@@ -79,6 +79,7 @@ def test_no_offset_is_counted_twice_or_forgotten_when_nodes_restart(seed):
     assert missed(world, "away") == log_start(world) - 1 == replica_of(leader(world)).high_watermark - 1
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_new_leader_reports_what_the_last_one_could_not(monkeypatch):
     world, _ = with_topic(configs=ONE_DAY)
     store(world, *[b"x"] * 5)
@@ -113,6 +114,7 @@ def test_a_share_group_counts_in_its_queue():
     assert reported(world, f"group {GROUP}", Metric.MISSED_RECORDS) == (["WARNING"], 6)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_rocketmq_group_is_described_by_its_queues():
     world, _ = with_topic(configs=ONE_DAY)
     name = group_queue_name(ROCKETMQ_GROUP, "shop", "t")

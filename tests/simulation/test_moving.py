@@ -159,6 +159,7 @@ def test_one_replica_becomes_three_and_one_again() -> None:
             assert values_on(world, world.nodes[node_id]) == values
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_replica_that_left_and_came_back_while_its_node_was_down_begins_anew() -> None:
     """Its node hears of both in one turn: what is deleted must not be taken for what is there."""
     world = world_of(4)
@@ -500,6 +501,7 @@ def test_another_is_chosen_when_the_node_dies_that_was_to_vote_alone(wiped: bool
     world.run_until(lambda: other.cluster.decides and chosen.running == wiped, 20.0, "it does not go on")
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_metadata_is_not_left_to_three_voters_of_which_two_have_just_fallen_silent() -> None:
     """After seed 1182. For most of a second nobody misses them, and they seem to have caught up."""
     world = World(1, nodes=5, groups_partitions=1)

@@ -184,6 +184,7 @@ def test_a_will_is_sent_unless_the_client_disconnects_normally(fleet):
     assert silent.ended() == Reason.KEEP_ALIVE_TIMEOUT
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("is_keeper", [False, True])
 def test_the_wills_of_a_dead_node_are_sent_once(fleet, is_keeper):
     dead = fleet.keeper if is_keeper else others(fleet.world, fleet.keeper)[0]
@@ -194,6 +195,7 @@ def test_the_wills_of_a_dead_node_are_sent_once(fleet, is_keeper):
     assert sorted(watcher.take_payloads(12)) == [b"a", b"b"]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("is_reachable", [True, False])
 def test_a_takeover_puts_the_old_will_before_the_new_connections_messages(fleet, is_reachable):
     far, near = others(fleet.world, fleet.keeper)

@@ -141,6 +141,7 @@ def test_an_ended_session_loses_its_connection_and_backlog_and_its_will_is_sent(
     assert not any(fleet.client(1, user="ann").resume(name).session_present for name in ("online", "away"))
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("node_dies", [False, True])
 def test_the_will_of_a_user_who_is_deleted_while_connected_is_not_sent(fleet, node_dies):
     alter_users(fleet, create_users=[pb.User(name="ann", credentials=CREDENTIALS)])
@@ -157,6 +158,7 @@ def test_the_will_of_a_user_who_is_deleted_while_connected_is_not_sent(fleet, no
     assert not any(key.startswith(b"ann") for key in fleet.replica.partition.mqtt.by_key)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("returns_before_the_review", [False, True])
 def test_a_deleted_user_leaves_no_session_or_delayed_will_to_its_namesake(
     fleet, monkeypatch, returns_before_the_review
@@ -185,6 +187,7 @@ def test_a_deleted_user_leaves_no_session_or_delayed_will_to_its_namesake(
     assert retained_topics(fleet) == ["state"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_lowered_limits_end_the_stored_sessions_whose_protocol_is_known(fleet):
     for name in "old", "new":
         fleet.client(0, version=4).resume(f"{name}-v3").disconnect()
@@ -214,6 +217,7 @@ def test_a_client_of_mqtt_5_is_told_the_cap_and_cannot_pass_it_when_it_leaves(fl
     assert [one.expiry_seconds for one in sessions(fleet)] == [60]
 
 
+@pytest.mark.sweep(quick=0)
 def test_sessions_on_one_filter_share_a_backlog_and_read_only_what_matches(fleet, monkeypatch):
     monkeypatch.setattr(matcher, "TRIM_SECONDS", 3)
     for name in "one", "two":
@@ -253,6 +257,7 @@ def test_a_connected_subscriber_that_falls_behind_is_named_until_it_catches_up(f
     assert not findings(fleet, "MQTT_SUBSCRIBER_BEHIND")
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("clients", [1, 4])
 def test_filters_are_reported_before_a_client_or_its_node_is_refused_any(fleet, clients):
     fleet.client(0, user="bob").connect().subscribe("a")
@@ -290,6 +295,7 @@ def test_retained_messages_are_listed_in_pages_and_cleared_on_all_nodes(fleet, m
     assert [retained_topics(fleet, node) for node in range(3)] == [["/a", "$own/a", "a!", "b/b"]] * 3
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_user_who_fills_the_retained_messages_is_refused_alone_and_named(fleet, monkeypatch):
     limit_retained_memory(monkeypatch, 20_000)
     faulty = fleet.client(1, user="faulty").connect()
@@ -342,6 +348,7 @@ def stored_copies(fleet):
     return {key: one.value for key, one in latest.items() if one.HasField("value")}
 
 
+@pytest.mark.sweep(quick=0)
 def test_an_expired_message_gets_a_tombstone_from_any_keeper_unless_it_was_replaced(fleet):
     writer = fleet.client(0).connect()
     for name, seconds in ("brief", 2), ("replaced", 2), ("longer", 20):
@@ -355,6 +362,7 @@ def test_an_expired_message_gets_a_tombstone_from_any_keeper_unless_it_was_repla
     assert stored_copies(fleet) == {b"replaced": b"new"}
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_cleared_message_leaves_a_topic_that_was_created_without_a_compaction_lag(fleet):
     node = leader(fleet.world, topic="mqtt.retained")
     request = pb.AlterTopicRequest(name="mqtt.retained", reset=["max.compaction.lag.ms"])

@@ -29,6 +29,7 @@ def acknowledge(client, messages):
     client.feed(*(client_packets.ack(PUBACK, one.packet_id) for one in messages))
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_session_has_5000_filters_on_any_node(fleet):
     names = [b"house/%d" % number for number in range(5000)]
     fleet.client(0).connect().publish("house/4999", b"retained", retain=True)
@@ -40,6 +41,7 @@ def test_a_session_has_5000_filters_on_any_node(fleet):
     assert fleet.client(2, version=3).connect("house", clean=False).take_payloads(2) == [b"away"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_subscribing_and_storing_cost_the_same_with_many_filters(fleet):
     house = fleet.client(1, version=3).connect("house", clean=False)
 
@@ -73,6 +75,7 @@ def test_filters_stay_within_memory_and_lock_nobody_out(fleet):
 
 
 # A window is how many unacknowledged messages a client gets. It is 1000 unless the client asks for another.
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("version", "asked", "window"), [(3, None, 1000), (5, None, 1000), (5, 1500, 1500)])
 def test_a_client_that_acknowledges_in_batches_gets_full_ones(fleet, version, asked, window):
     properties = {"ReceiveMaximum": asked} if asked else {}
@@ -86,6 +89,7 @@ def test_a_client_that_acknowledges_in_batches_gets_full_ones(fleet, version, as
     assert reader.take_payloads() == payloads[window:]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("acked", "batches"),
     [
@@ -105,6 +109,7 @@ def test_a_member_of_a_shared_subscription_gets_more_only_if_it_works_in_batches
 
 
 # 65,535 is the protocol's default, which libraries send on their own. So it counts as not asking.
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("asked", "window"), [(5, 5), (1000, 1000), (65_535, 32)])
 def test_a_member_that_names_a_receive_maximum_gets_as_many_at_once(fleet, asked, window):
     member = fleet.client(0, acks=False).connect(ReceiveMaximum=asked).subscribe("$share/g/a")
@@ -141,6 +146,7 @@ def test_a_missing_puback_holds_up_nothing_and_only_its_message_comes_again(flee
     assert second.last_taken[0].packet_id == failed.packet_id
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("qos", [1, 2])
 def test_retained_messages_go_on_after_the_death_of_a_node(fleet, qos):
     home, other = others(fleet.world, fleet.keeper)

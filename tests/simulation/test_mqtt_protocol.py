@@ -97,6 +97,7 @@ def test_rabbitmqs_default_login_counts_as_none(fleet):
     assert fleet.client(0).try_connect("", login=guest) == Reason.NOT_AUTHORIZED
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_takeover_is_reported_only_when_clients_fight_over_an_id(fleet):
     counts = fleet.nodes[0].api.refusals.counts
     fleet.client(0).connect("device")
@@ -250,6 +251,7 @@ def test_a_device_has_only_the_acls_for_devices_although_another_certificate_has
     assert rights_of(policy, DevicePrincipal("device:d7"), "read", "mqtt").allowed == (b"own/d7",)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("denied", ["*", "#", "devices/d1/#"])
 def test_a_client_that_may_use_no_topic_is_shut_out_and_stores_no_session(fleet, denied):
     permit(fleet, Acl("*", "all", "mqtt-topic", "devices/{user}/#"))

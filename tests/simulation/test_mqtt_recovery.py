@@ -96,7 +96,7 @@ def test_empty_topics_are_replaced_with_their_shared_subscriptions():
     assert "RESTORE_UNFINISHED" not in fleet.findings()
 
 
-@pytest.mark.sweep(quick=4)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(40))
 def test_a_seal_counts_every_message_that_is_ever_acknowledged(seed):
     rng = random.Random(seed)
@@ -169,10 +169,12 @@ def test_a_standby_trusts_the_checkpoint_only_if_it_has_the_copies(retained_end,
     assert retained_payloads(promoted(retained_end=retained_end)) == expected
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_standby_that_an_old_mirror_has_filled_serves_devices():
     assert retained_payloads(promoted(is_marked=False)) == WITHOUT_CHECKPOINT
 
 
+@pytest.mark.sweep(quick=0)
 def test_pings_are_answered_while_a_subscription_waits_for_the_log(monkeypatch):
     fleet = Fleet()
     device = fleet.client(0).connect()

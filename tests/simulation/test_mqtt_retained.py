@@ -117,6 +117,7 @@ def test_what_other_producers_retain_before_the_first_client_is_kept():
     assert fleet.client(0).connect().subscribe("config").take_payloads() == [b"early"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_mirror_serves_clients_once_both_topics_are_promoted():
     fleet = Fleet(first_client=False)
     world = fleet.world

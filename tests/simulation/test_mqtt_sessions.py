@@ -69,6 +69,7 @@ def test_a_returning_device_does_not_scan_what_the_keeper_is_about_to_match(flee
     assert len(reads) == 1
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("by_force", [False, True])
 def test_a_connection_that_is_taken_over_before_its_connack_leaves_nothing_behind(fleet, monkeypatch, by_force):
     if by_force:  # the first connection waits so long that the second asks to take the session by force
@@ -87,6 +88,7 @@ def test_a_connection_that_is_taken_over_before_its_connack_leaves_nothing_behin
     assert watcher.take_payloads(2) == []
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_wills_of_a_restarted_node_come_as_soon_as_those_of_a_dead_one(fleet):
     home, other = others(fleet.world, fleet.keeper)
     watcher = MqttClient(other).connect().subscribe("gone")
@@ -140,6 +142,7 @@ def test_a_qos_2_delivery_is_finished_after_its_node_has_died(fleet):
     assert second.last_taken[0].packet_id == unanswered
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("node", [0, 1], ids=["cached", "never-read"])
 def test_what_retention_takes_is_counted_and_its_packet_id_is_released(fleet, node):
     first = fleet.client(0, acks=False).resume("a").subscribe("a", 2)
@@ -287,6 +290,7 @@ def test_a_delayed_will_needs_its_permission_when_it_is_due(fleet):
     assert fleet.keeper.broker.context.drops[Drop.MQTT_WILL_DENIED] == 1
 
 
+@pytest.mark.sweep(quick=0)
 def test_one_user_cannot_begin_all_shared_subscriptions(fleet, monkeypatch):
     monkeypatch.setattr(state, "SHARES_MAX", 20)
     ann, bob = (fleet.client(0, user=name).connect() for name in ("ann", "bob"))

@@ -29,6 +29,7 @@ def counted(monkeypatch, owner, name):
     return calls
 
 
+@pytest.mark.sweep(quick=0)
 def test_shared_subscriptions_that_a_message_does_not_match_do_no_work(fleet, monkeypatch):
     service = fleet.client(1).connect()
     for number in range(70):
@@ -45,7 +46,7 @@ def test_shared_subscriptions_that_a_message_does_not_match_do_no_work(fleet, mo
     assert sum(one.ready for one in stats(fleet)) == 0
 
 
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("seed", range(2))
 def test_each_gets_its_messages_through_absence_and_a_change_of_leader(fleet, monkeypatch, seed):
     monkeypatch.setattr(key_scan, "OFFSETS_MAX", 4)
@@ -120,6 +121,7 @@ def test_a_subscription_is_granted_although_the_cluster_is_busy_at_first(fleet, 
     assert fleet.client(0).connect().try_subscribe("$share/g/a") == 1  # the granted QoS
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_shared_filter_may_be_as_long_as_mqtt_allows(fleet, monkeypatch):
     monkeypatch.setattr(mqtt_topics, "LONG_FILTERS_BYTES_MAX", 100_000)
     member = fleet.client(0).connect()

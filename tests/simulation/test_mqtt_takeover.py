@@ -22,6 +22,7 @@ def ids_of(client, seconds=1):
     return {one.payload: one.packet_id for one in client.last_taken}
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("end", ["drop", "crash"])
 def test_a_late_ack_settles_only_its_own_shared_message(fleet, end):
     home, other = others(fleet.world, fleet.keeper)
@@ -42,6 +43,7 @@ def test_a_late_ack_settles_only_its_own_shared_message(fleet, end):
     assert MqttClient(other).resume("worker").take_payloads(2) == [b"second"]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("name", ["$share/g/jobs", "jobs"])
 def test_the_id_of_a_message_that_does_not_come_again_stays_in_use_until_its_ack(fleet, monkeypatch, name):
     monkeypatch.setattr(flights, "usual_id", lambda _: 7)  # as for messages that are 65,535 offsets apart
@@ -81,6 +83,7 @@ def test_the_session_of_a_killed_node_is_taken_without_waiting_for_it(fleet):
     assert fleet.world.clock.now() - began < 2
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("waits_for", ["CONNACK", "SUBACK"])
 def test_a_connection_that_waits_for_a_lagging_node_gives_way_without_a_will(fleet, monkeypatch, waits_for):
     watcher = fleet.client(2).connect().subscribe("state")

@@ -75,6 +75,7 @@ def make_overdue(fleet):
     pass_days(fleet.world, 8, seconds=overdue.PAUSE_SECONDS_MIN + 2)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.main_path
 @pytest.mark.usefixtures("short_pauses")
 @pytest.mark.parametrize(("version", "name"), [(4, "valves/#"), (5, "$share/control/valves/#")])
@@ -114,6 +115,7 @@ def test_by_default_only_a_throw_away_session_expires_and_only_once_it_is_owed_n
     assert keys(fleet) == ["idle", *generated("owed", "resumed")]
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_throw_away_session_stays_for_a_shared_message_that_came_after_its_seven_days(fleet):
     old_device(fleet, RANDOM).subscribe("$share/g/a").disconnect()
     fleet.produce(pb.Record(key=b"a", value=b"early"))
@@ -128,6 +130,7 @@ def test_a_throw_away_session_stays_for_a_shared_message_that_came_after_its_sev
     assert old_device(fleet, RANDOM).take_payloads(2) == [b"late"]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("days", [1, 7, 30])
 def test_a_set_expiry_ends_every_session_on_time(fleet, days):
     for name in "before", f"before-{RANDOM}":
@@ -179,6 +182,7 @@ def test_a_user_at_its_limit_ends_no_lasting_session_of_a_smaller_user(fleet, mo
     assert "ann\0valve" in keys(fleet)
 
 
+@pytest.mark.sweep(quick=0)
 def test_at_the_limit_a_shared_subscription_makes_room_if_all_its_sessions_do(fleet, monkeypatch):
     monkeypatch.setattr(state, "SHARES_MAX", 4)
     w, x, y, z = generated("w", "x", "y", "z")
@@ -213,6 +217,7 @@ def fill_disks(fleet, monkeypatch):
     return fill
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.usefixtures("short_pauses")
 @pytest.mark.parametrize("name", ["other", "$share/g/other"])
 def test_on_a_filling_disk_a_lasting_session_that_holds_much_stops_writes_until_it_has_read(fleet, fill_disks, name):
@@ -227,6 +232,7 @@ def test_on_a_filling_disk_a_lasting_session_that_holds_much_stops_writes_until_
     assert sender.publish("a", b"x") == Reason.SUCCESS
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("name", ["other", "$share/g/other"])
 @pytest.mark.parametrize("has_lasting_device", [False, True])
 def test_on_a_filling_disk_a_throw_away_session_loses_only_its_overdue_messages(
@@ -255,6 +261,7 @@ def test_on_a_filling_disk_a_throw_away_session_loses_only_its_overdue_messages(
         assert old_device(fleet, "valve").take_payloads() == [b"close"]
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.usefixtures("short_pauses")
 def test_the_loss_of_a_throw_away_session_is_counted_if_it_expires_without_returning(fleet, fill_disks):
     old_device(fleet, RANDOM).subscribe("other").disconnect()
@@ -266,6 +273,7 @@ def test_the_loss_of_a_throw_away_session_is_counted_if_it_expires_without_retur
     assert "MQTT_MESSAGES_MISSED" in fleet.findings()
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.usefixtures("short_pauses")
 @pytest.mark.parametrize(("name", "blamed"), [("other", "ANONYMOUS/service"), ("$share/g/other", "mqtt.share.")])
 def test_a_refusal_names_who_is_owed_most_and_not_the_device_with_the_oldest_message(fleet, fill_disks, name, blamed):
@@ -281,6 +289,7 @@ def test_a_refusal_names_who_is_owed_most_and_not_the_device_with_the_oldest_mes
     assert blamed in next(fleet.keeper.broker.parts.hold_reports.findings()).message
 
 
+@pytest.mark.sweep(quick=0)
 def test_one_absent_device_never_stops_the_topic_on_a_disk_that_is_already_filling(fleet, fill_disks):
     old_device(fleet, "valve").subscribe("valves/#").disconnect()
     fleet.produce(pb.Record(key=b"valves/7", value=b"close"))
@@ -295,6 +304,7 @@ def test_one_absent_device_never_stops_the_topic_on_a_disk_that_is_already_filli
     assert old_device(fleet, "valve").take_payloads() == [b"close"]
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.usefixtures("short_pauses")
 def test_a_fleet_that_is_owed_everything_stops_writes_under_each_leader(fleet, fill_disks, monkeypatch):
     for number in range(20):
@@ -313,6 +323,7 @@ def test_a_fleet_that_is_owed_everything_stops_writes_under_each_leader(fleet, f
     assert code == pb.STORAGE_FULL
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.usefixtures("short_pauses")
 def test_other_devices_messages_leave_the_disk_unless_a_group_needs_them(fleet):
     fleet.client(0).resume("valve", **MONTH).subscribe("valves/#").disconnect()
@@ -351,7 +362,7 @@ def test_other_devices_messages_leave_the_disk_unless_a_group_needs_them(fleet):
 
 
 @pytest.mark.usefixtures("short_pauses")
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("seed", range(2))
 def test_each_session_gets_exactly_its_messages_through_passes_and_changes_of_leader(fleet, seed):
     rng = Random(seed)
