@@ -40,7 +40,7 @@ class Cluster(LocalCluster):
         bare: bool = False,
         settings: dict[str, object] | None = None,
         folder: Path | None = None,
-        program: Sequence[str] | None = None,
+        program: Path | Sequence[str] | None = None,
     ) -> None:
         super().__init__(nodes)
         self._bare, self._temporary = bare, folder is None

@@ -76,7 +76,10 @@ def run(request, streams):
     sys.path.insert(0, request["folder"])
     sys.argv[:] = request["arguments"]
     PROCESS.generation = 0  # the server never used grpcio, so a client need not avoid it
-    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+    if sys.argv[0].endswith(".py"):
+        runpy.run_path(sys.argv[0], run_name="__main__")
+    else:
+        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Runs `python -m MODULE` as a fork of a process that has done the imports, which are most of the cost of a start."""
+"""Runs a module or a script as a fork of a process that has done the imports, which are most of the cost of a start."""
 
 import atexit
 import json
@@ -37,7 +37,7 @@ READ_AT_START = ("GRPC_", "LANG", "LC_", "LD_", "MALLOC_", "PYTHON", "TZ")
 
 
 def _imports(module, arguments):
-    if module == "quorumlog.node":
+    if module != "quorumlog":  # a node, or a script that changes one
         return NODE_IMPORTS
     return ARCHIVE_IMPORTS if arguments[:1] == ["archive"] else COMMAND_IMPORTS
 

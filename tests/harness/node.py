@@ -39,7 +39,7 @@ class NodeProcess:
         node_id: its number.
         folder: where node.toml, node.log and the data folder go.
         settings: further settings of node.toml.
-        program: Python's arguments before `--config`. Without them the node is forked.
+        program: a script that the forked process runs in place of the node, or the arguments of a new Python.
         defaults: the settings that `configure` keeps.
     """
 
@@ -48,7 +48,7 @@ class NodeProcess:
         node_id: int,
         folder: Path,
         settings: dict[str, object] | None = None,
-        program: Sequence[str] | None = None,
+        program: Path | Sequence[str] | None = None,
         defaults: dict[str, object] = FAST,
     ) -> None:
         self.node_id = node_id
@@ -90,9 +90,10 @@ class NodeProcess:
         assert not self.is_alive(), f"node {self.node_id} runs"
         arguments = ["--config", str(self.config)]
         with self.log_path.open("ab") as log:
-            if self.program is None:
+            if self.program is None or isinstance(self.program, Path):
+                program = str(self.program or "quorumlog.node")
                 # Replicas need different hash seeds, or state that depends on the order of a set would go unnoticed.
-                self.process = ForkedProcess("quorumlog.node", arguments, log, log, server=self.node_id % 2)
+                self.process = ForkedProcess(program, arguments, log, log, server=self.node_id % 2)
             else:
                 command = [sys.executable, *self.program, *arguments]
                 self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)

@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes]
 @pytest.fixture
 def node(tmp_path: Path) -> NodeProcess:
     """One node that was never started; ended by the tests themselves."""
-    return NodeProcess(1, tmp_path / "node-1", program=COMMAND)
+    return NodeProcess(1, tmp_path / "node-1")
 
 
 def fails_to_start(node: NodeProcess, *words: str) -> int:
@@ -81,6 +81,7 @@ def test_configuration_without_a_setting_or_without_a_file(tmp_path: Path) -> No
 
 
 def test_contradiction_ends_the_program_before_anything_is_opened(node: NodeProcess) -> None:
+    node.program = COMMAND
     node.configure(heartbeat_ticks=9)
     assert fails_to_start(node, "node.toml", "heartbeat_ticks = 9", "must wait for at least two heartbeats") == 2
     assert not node.data.exists()
@@ -141,7 +142,7 @@ def test_data_folder_in_use(member: NodeProcess, tmp_path: Path) -> None:
     member.start()
     try:
         member.until_waiting()
-        second = NodeProcess(1, tmp_path / "second", {"data": str(member.data)}, COMMAND)
+        second = NodeProcess(1, tmp_path / "second", {"data": str(member.data)})
         assert fails_to_start(second, str(member.data), f"in use by process {member.pid}", "another folder") == 1
         assert member.status() is not None, "the first one goes on"
         assert serving_pid(member.data) == member.pid, "and whoever owns the folder still finds it"

@@ -1,14 +1,13 @@
 """How the program of a node ends."""
 
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
+from tests.harness.node import NodeProcess
+
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
-WAIT_SECONDS = 30.0
 FAILS = """
 import argparse, asyncio, sys, threading
 from pathlib import Path
@@ -27,7 +26,7 @@ class Server(server.NodeServer):
         pass
 
 server.NodeServer = Server
-arguments = argparse.Namespace(config=Path(sys.argv[1]), insecure=False, migrate=False, newest_level=False)
+arguments = argparse.Namespace(config=Path(sys.argv[-1]), insecure=False, migrate=False, newest_level=False)
 sys.exit(commands.run_node(arguments))
 """
 SALVAGES = """
@@ -54,17 +53,22 @@ class Server:
         pass
 
 server.NodeServer = Server
-arguments = argparse.Namespace(config=Path(sys.argv[1]), insecure=False, migrate=False, newest_level=False)
+arguments = argparse.Namespace(config=Path(sys.argv[-1]), insecure=False, migrate=False, newest_level=False)
 sys.exit(commands.run_node(arguments))
 """
 
 
-def run(program: str, folder: Path) -> subprocess.CompletedProcess[str]:
-    config = folder / "node.toml"
-    (folder / "data").mkdir()
-    config.write_text('node_id = 1\ndata = "data"\nclient_address = "127.0.0.1:1"\npeer_address = "127.0.0.1:2"\n')
-    words = [sys.executable, "-c", program, str(config)]
-    return subprocess.run(words, capture_output=True, text=True, timeout=WAIT_SECONDS, check=False)
+def run(program: str, folder: Path) -> tuple[int, str]:
+    """The program's exit code and output."""
+    script = folder / "program.py"
+    script.write_text(program)
+    node = NodeProcess(1, folder, program=script)
+    node.data.mkdir()
+    node.start()
+    try:
+        return node.wait(), node.output()
+    finally:
+        node.clean_up()
 
 
 @pytest.mark.parametrize(
@@ -76,12 +80,12 @@ def run(program: str, folder: Path) -> subprocess.CompletedProcess[str]:
     ],
 )
 def test_a_failed_node_ends_although_a_thread_hangs(tmp_path: Path, trouble: str, code: int, said: str) -> None:
-    ended = run(FAILS.format(trouble=trouble), tmp_path)
-    assert ended.returncode == code, ended.stderr
-    assert said in ended.stderr
+    exit_code, output = run(FAILS.format(trouble=trouble), tmp_path)
+    assert exit_code == code, output
+    assert said in output
 
 
 def test_a_node_that_is_told_to_stop_while_it_salvages_ends_in_order(tmp_path: Path) -> None:
-    ended = run(SALVAGES, tmp_path)
-    assert ended.returncode == 0, ended.stderr
-    assert "the salvage restarts at the next start" in ended.stderr
+    exit_code, output = run(SALVAGES, tmp_path)
+    assert exit_code == 0, output
+    assert "the salvage restarts at the next start" in output

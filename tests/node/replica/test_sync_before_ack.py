@@ -26,8 +26,7 @@ def hold(node: NodeProcess) -> Path:
 
 @pytest.fixture
 def held(make_cluster: MakeCluster) -> Cluster:
-    program = (str(Path(__file__).with_name("held_node.py")),)
-    cluster = make_cluster(program=program).up()
+    cluster = make_cluster(program=Path(__file__).with_name("held_node.py")).up()
     cluster.create_topic(TOPIC)
     return cluster
 
@@ -40,6 +39,7 @@ def produce(node: NodeProcess, value: bytes) -> Any:
     return node.log.ProduceOnce.future(request, timeout=30.0)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("leader_is_held", [True, False], ids=["leader-and-one-follower", "both-followers"])
 def test_no_ack_before_a_majority_has_synced(held: Cluster, leader_is_held: bool) -> None:
     leader = held.leader_process(TOPIC)

@@ -4,12 +4,12 @@ import os
 import re
 import signal
 import socket
-import subprocess
 import sys
 
 import pytest
 
 from quorumlog.cli.main import main
+from tests.harness.forking import ForkedProcess
 from tests.harness.node import NodeProcess
 from tests.harness.waiting import WAIT, until
 
@@ -53,8 +53,7 @@ def logged(*arguments, stream_id=None):
         with stream:
             stat = os.fstat(stream.fileno())
             environment = os.environ | {"JOURNAL_STREAM": stream_id or f"{stat.st_dev}:{stat.st_ino}"}
-            command = [sys.executable, "-m", "quorumlog", *map(str, arguments)]
-            assert subprocess.run(command, stderr=stream, env=environment, timeout=WAIT, check=False).returncode
+            assert ForkedProcess("quorumlog", arguments, sys.__stdout__, stream, environment).wait(WAIT)
         with journal.makefile() as lines:
             return lines.read().splitlines()
 
@@ -74,6 +73,5 @@ def test_the_journal_gets_a_priority_for_each_line(tmp_path):
     assert {line[:3] for line in logged("backup", "verify", tmp_path / "missing")} == {"<3>"}
 
 
-@pytest.mark.sweep(quick=0)
 def test_lines_get_no_priority_if_journal_stream_names_another_stream(tmp_path):
     assert logged("node", "--config", tmp_path / "missing.toml", stream_id="1:1")[0].startswith("quorumlog node: ")

@@ -1,4 +1,4 @@
-"""What /livez, /readyz and gRPC health say of real nodes, which have no OpenTelemetry."""
+"""What /livez, /readyz and gRPC health say of a real node that has no OpenTelemetry."""
 
 import grpc
 import pytest
@@ -27,11 +27,14 @@ def serving(node: NodeProcess) -> set[str]:
 def test_probes_follow_a_node_from_waiting_to_the_loss_of_its_majority(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("OTEL_METRICS_EXPORTER", "otlp")
-    cluster = make_cluster(program=WITHOUT_THE_EXTRA)
+    cluster = make_cluster()
     node, address = cluster.node(1), f"127.0.0.1:{free_ports(1)[0]}"
+    node.program = WITHOUT_THE_EXTRA
     node.configure(http_address=address)
-    cluster.start()
+    cluster.node(2).start()
+    cluster.node(3).start()
+    monkeypatch.setenv("OTEL_METRICS_EXPORTER", "otlp")
+    node.start()
     node.until_waiting()
 
     assert get(address, "/livez") == (200, "ok\n")

@@ -16,7 +16,7 @@ from quorumlog.proto.peer_pb2_grpc import PeerStub
 from tests.harness.cluster import Cluster, MakeCluster
 from tests.harness.collector import Scrape
 from tests.harness.ports import free_ports
-from tests.harness.programs import Program
+from tests.harness.programs import InProcessProgram, Program
 from tests.harness.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
@@ -107,7 +107,7 @@ def test_a_cluster_is_founded_used_and_given_another_authority_while_it_runs(
 def test_a_removed_node_is_no_peer_until_it_is_replaced_under_its_id(make_cluster: MakeCluster, tmp_path: Path) -> None:
     cluster, pki = make_cluster(nodes=2), tmp_path / "pki"
     first, second = cluster.processes
-    program = Program(first.client_address)
+    program = InProcessProgram(first.client_address)
     program.run("cert", pki, "--node=1=127.0.0.1", "--node=2=127.0.0.1", "--client=admin")
     program.environment["QUORUMLOG_CLIENT_TLS"] = str(pki / "client-admin")
     for node in cluster.processes:

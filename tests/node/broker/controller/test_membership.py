@@ -14,7 +14,7 @@ from quorumlog.proto.client_pb2_grpc import AdminStub
 from tests.harness.cluster import Cluster, MakeCluster
 from tests.harness.node import NodeProcess
 from tests.harness.ports import free_ports
-from tests.harness.programs import Program
+from tests.harness.programs import InProcessProgram, Program
 from tests.harness.stream import Stream, check_everywhere
 from tests.harness.waiting import until
 from tests.node.broker.controller.membership import MOVE_SECONDS, until_member, until_settled
@@ -153,6 +153,7 @@ def test_a_node_comes_back_whole_from_a_copy_that_was_made_before_it_was_admitte
     check_everywhere(own_cluster, TOPIC, PARTITIONS, stream.acks)
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.timeout(300)
 def test_a_node_is_added_takes_its_share_and_another_one_goes(own_cluster: Cluster, tmp_path: Path) -> None:
     own_cluster.create_topic(TOPIC, PARTITIONS)
@@ -174,9 +175,9 @@ def test_a_node_is_added_takes_its_share_and_another_one_goes(own_cluster: Clust
         stream.until_more(SOME)
     former = own_cluster.node(1)
     until(lambda: (former.status() or pb.StatusResponse()).state == "removed", "node 1 says that it was removed")
-    everybody = Program(own_cluster.bootstrap)  # which begins with node 1
+    everybody = InProcessProgram(own_cluster.bootstrap)  # which begins with node 1
     assert [node["node_id"] for node in everybody.json("cluster", "status")["nodes"]] == [2, 3, 4]
-    refused = Program(former.client_address).run("cluster", "status", code=1).stderr
+    refused = InProcessProgram(former.client_address).run("cluster", "status", code=1).stderr
     assert "node 1 is not a member any more" in refused
     assert "connect to another node of the cluster" in refused
     former.stop()
@@ -282,7 +283,7 @@ def test_the_command_line_adds_moves_drains_and_removes(make_cluster: MakeCluste
     cluster = make_cluster(nodes=2).up()
     cluster.create_topic(TOPIC, 2, replicas=1)
     until_settled(cluster)
-    program = Program(cluster.bootstrap)
+    program = InProcessProgram(cluster.bootstrap)
     third = spare(cluster, tmp_path, 3)
 
     added = ("cluster", "add", third.peer_address)
@@ -423,6 +424,7 @@ def test_all_that_has_lost_its_majority_is_recovered_by_one_command(own_cluster:
     assert sorted(program.lines("consume", TOPIC, "-g", "billing", "-n", 2)) == ["after", "before"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_only_replica_is_taken_out_of_the_quarantine_of_a_node_that_lost_its_identity(
     own_cluster: Cluster,
 ) -> None:
@@ -437,7 +439,7 @@ def test_the_only_replica_is_taken_out_of_the_quarantine_of_a_node_that_lost_its
     node.start()
     until_member(node)
 
-    program, recover = Program(own_cluster.bootstrap), ("cluster", "recover", TOPIC, 0)
+    program, recover = InProcessProgram(own_cluster.bootstrap), ("cluster", "recover", TOPIC, 0)
     assert "--quarantine checks a node's quarantined data" in program.run(*recover, code=2).stderr
     assert "name the node: --from NODE_ID" in program.run(*recover, "--quarantine", code=2).stderr
     assert "node 9 is not a member" in program.run(*recover, "--from", 9, "--quarantine", code=2).stderr
