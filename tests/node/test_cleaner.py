@@ -57,6 +57,7 @@ class Partition:
         return rows
 
 
+@pytest.mark.slow
 @pytest.mark.sweep(quick=6)
 @pytest.mark.parametrize("keys_max", [1, 20, 1000])
 @pytest.mark.parametrize("seed", range(8))

@@ -18,6 +18,8 @@ SYNC = "quorumlog.node.storage.datadir.files.sync_file"
 EIO = OSError(errno.EIO, "Input/output error")
 
 
+@pytest.mark.sweep(quick=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("caller", ["operator", "peer"])
 @pytest.mark.parametrize(
     ("target", "results", "saved"),
@@ -69,6 +71,7 @@ def test_a_joining_node_does_not_create_its_unmounted_data_folder_again(tmp_path
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("member", [False, True])
 @pytest.mark.parametrize("folder", [".", "db"])
 def test_a_node_stops_when_its_files_are_deleted_although_it_can_still_write_to_them(tmp_path, member, folder):

@@ -51,6 +51,7 @@ def read(batches):
     return {one.offset: (one.timestamp, one.key, one.value, one.headers) for one in records}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_records_read_the_same_after_each_pass(seed):
     rng = random.Random(seed)

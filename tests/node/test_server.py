@@ -53,6 +53,7 @@ async def found_to_be_an_older_copy(
     return await started(1, folder), peer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("votes_forgotten", "then", "recover"),
     [(False, "enters REPAIR", "--from 1"), (True, "moves its data to quarantine/", "--from 1 --quarantine")],
@@ -194,6 +195,7 @@ def test_a_salvage_that_is_broken_off_again_and_again_loses_nothing(tmp_path: Pa
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_node_that_stops_breaks_off_what_it_takes_from_quarantine(tmp_path: Path) -> None:
     copying, go_on = threading.Event(), threading.Event()
 
@@ -335,6 +337,7 @@ def test_a_node_that_is_stopped_while_it_says_so_gives_its_port_back(tmp_path: P
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_client_port_that_is_taken_ends_the_start_only_once_the_salvage_is_through(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

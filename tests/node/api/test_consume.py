@@ -126,6 +126,7 @@ def test_a_lone_node_commits_the_acks_that_come_while_it_stops(make_cluster):
         assert stream.take(1)[0].offset == 2
 
 
+@pytest.mark.sweep(quick=0)
 def test_orders_are_stored_once_and_handled_in_the_order_of_their_key_while_a_node_is_killed(own_cluster):
     channels = [grpc.insecure_channel(node.client_address) for node in own_cluster.processes]
     stubs = itertools.cycle(map(MessagingServiceStub, channels))

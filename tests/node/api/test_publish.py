@@ -24,6 +24,7 @@ def publish(node, topic="t", messages=({"value": b"v"},), request_id="id", timeo
     return Code.OK
 
 
+@pytest.mark.sweep(quick=0)
 def test_messages_get_the_trace_context_of_their_call(shared):
     traceparent = f"00-{'a' * 32}-{'b' * 16}-01"
     with shared.connect() as client, grpc.insecure_channel(shared.node(1).client_address) as channel:

@@ -81,6 +81,7 @@ def test_two_calls_at_once_found_one_cluster(waiting: Cluster) -> None:
         assert {status.cluster_id} == founded
 
 
+@pytest.mark.sweep(quick=0)
 def test_founding_cut_off_halfway_completes_by_itself(waiting: Cluster) -> None:
     cluster_id = bytes(range(16))
     assert init(waiting.node(1), peers_of(waiting), cluster_id).cluster_id == cluster_id

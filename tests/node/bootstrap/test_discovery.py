@@ -51,6 +51,7 @@ def test_no_cluster_is_founded_of_other_nodes_than_expected(
     assert said in error.message
 
 
+@pytest.mark.slow
 def test_nodes_are_found_by_one_name_once_it_has_them_all(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     registered: list[tuple[str, int]] = []
     pki, request = Pki(tmp_path / "pki"), pb.InitClusterRequest(expected_nodes=3)
@@ -111,6 +112,7 @@ def test_a_node_founds_no_cluster_in_which_it_would_not_be_found_itself(tmp_path
     asyncio.run(story())
 
 
+@pytest.mark.slow
 def test_a_member_that_advertises_what_nobody_reaches_is_named(tmp_path: Path) -> None:
     async def story() -> None:
         async with running(1, tmp_path / "1", stop_timeout_seconds=0) as node:
@@ -124,6 +126,7 @@ def test_a_member_that_advertises_what_nobody_reaches_is_named(tmp_path: Path) -
     asyncio.run(story())
 
 
+@pytest.mark.slow
 def test_doctor_tries_where_clients_are_sent_and_tells_nodes_of_one_id_apart(tmp_path: Path) -> None:
     async def story() -> None:
         address = f"127.0.0.1:{free_ports(1)[0]}"

@@ -281,6 +281,7 @@ def test_a_stopped_plane_answers_nothing_and_says_nothing() -> None:
     assert plane.leader_hint(20) is None
 
 
+@pytest.mark.slow
 def test_the_same_seed_gives_the_same_messages() -> None:
     def history(seed: int) -> list[tuple[NodeId, NodeId, int, bytes]]:
         network = settled(3, seed)

@@ -52,6 +52,7 @@ def disturb(seed, kind, check):
     return everyone
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_classic_generation_has_one_assignment_and_fences_the_earlier_ones(seed):
     late = []

@@ -112,6 +112,7 @@ def test_lag_reset_and_delete(shared: Cluster) -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_group_starts_at_a_time(shared: Cluster) -> None:
     topic = group = "at-a-time"
     shared.create_topic(topic, PARTITIONS)

@@ -114,6 +114,8 @@ def test_balancing_separates_the_large_partitions(one_topic):
     assert loads(cluster)[1] == loads(cluster)[2]
 
 
+@pytest.mark.sweep(quick=0)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(30))
 def test_balancing_in_steps_ends_and_overfills_no_node(seed):
     rng = random.Random(seed)

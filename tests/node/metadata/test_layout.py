@@ -116,6 +116,7 @@ def test_evening_out_a_few_steps_at_a_time_comes_to_an_end(
     assert all(moves(*pair) <= steps_max for pair in pairwise(stages))
 
 
+@pytest.mark.slow
 @given(layouts(hosts=False))
 def test_one_step_at_a_time_copies_no_more_than_all_at_once(drawn: tuple[list[PlacementNode], Sets]) -> None:
     nodes, before = drawn

@@ -111,6 +111,7 @@ class History:
         return read
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_a_session_reads_all_that_it_is_owed_whenever_keepers_die_also_in_an_old_log(seed, monkeypatch):
     monkeypatch.setattr(pending_matches, "FILTER_BACKLOGS_MAX", 2)

@@ -71,6 +71,7 @@ def owed(state):
     return sorted(one.key for owners in state.index.of_filters(b"a/b") for one in owners)
 
 
+@pytest.mark.slow
 @pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(5))
 def test_a_replica_restored_at_any_step_stays_equal_and_nothing_overdue_is_forgotten(seed):
@@ -124,6 +125,7 @@ def test_a_session_is_not_taken_over_until_its_old_will_is_in_the_log():
     assert claim_with_will(3, b"new") == [mq.DONE]
 
 
+@pytest.mark.slow
 def test_no_snapshot_restore_or_failover_converts_all_sessions_at_once(monkeypatch):
     state = StoredSessions()
     converted = []  # the sessions that are encoded or decoded
@@ -161,6 +163,7 @@ def test_below_level_13_one_user_cannot_take_the_last_sessions(monkeypatch):
     assert claim(state, [b"device%d\0" % number for number in range(30)]).count(mq.DONE) == 18
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_a_backlog_never_skips_an_owed_offset(seed, monkeypatch):
     monkeypatch.setattr(backlogs, "OFFSETS_MAX", 5)

@@ -69,6 +69,7 @@ def test_each_port_redirects_to_its_own_kind(cluster):
             assert {found.coordinator.address, *found.replicas} == {getattr(one, kind) for one in cluster.processes}
 
 
+@pytest.mark.sweep(quick=0)
 def test_with_wrong_advertised_addresses_the_console_works_and_clients_name_the_setting(make_cluster, caplog):
     cluster, (inner, outer, wrong, console) = make_cluster(1), addresses(4)
     external = {"client_external_address": outer, "client_external_advertised": wrong}

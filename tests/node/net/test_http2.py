@@ -205,6 +205,7 @@ def test_messages_survive_any_framing_and_packet_boundaries(sizes, seed):
     assert run(scene()) == (messages, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("iterations", range(6))
 @pytest.mark.parametrize("run_loop", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 def test_a_connection_that_arrives_while_the_server_stops_is_closed(run_loop, iterations):

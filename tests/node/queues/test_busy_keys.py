@@ -122,6 +122,7 @@ class History:
             assert self.queue.clock.wall_ms() <= self.log.read(offset)[1] + self.policy.ttl_ms
 
 
+@pytest.mark.slow
 @pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize("seed", range(40))
 def test_a_key_holds_up_only_itself_and_every_message_is_accounted_for(seed, monkeypatch):
@@ -186,6 +187,7 @@ class Stream:
             assert len(self.held) == min(self.credit, len(first_of_key)), "a free key is held up"
 
 
+@pytest.mark.slow
 @pytest.mark.sweep(quick=8)
 @pytest.mark.parametrize("seed", range(30))
 def test_waiting_for_the_commit_of_acks_keeps_the_order_and_holds_up_no_free_key(seed, monkeypatch):
@@ -214,6 +216,7 @@ def test_keys_that_only_wait_for_a_commit_do_not_move_the_backlog_into_the_table
     assert not stream.unacked
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("idle_credit", "pauses"), [(5, True), (50, False)])
 def test_only_a_little_idle_credit_waits_and_only_while_keys_are_being_freed(idle_credit, pauses):
     stream = Stream([b"%d" % number for number in range(100)] * 8 + [b"free"], credit=100)
@@ -263,6 +266,7 @@ def behind_a_key(count, **policy):
     return queue
 
 
+@pytest.mark.slow
 def test_a_long_backlog_takes_few_bytes_rows_and_commits(monkeypatch):
     monkeypatch.setattr(capacity, "OPEN_MAX", 300)
     queue, updates = behind_a_key(12_000, ttl_ms=10_000), []
@@ -321,6 +325,7 @@ def test_an_ack_covers_what_its_key_had_before_that_delivery(prefetch):
     assert (queue.receive(), queue.log.state.totals["coalesced"]) == ([], 200)
 
 
+@pytest.mark.slow
 def test_a_late_ack_does_not_cover_what_only_the_next_delivery_would():
     queue = Attached(ordered_by_key=True, coalesce=True)
     worker, got = queue.stream(1, 5)

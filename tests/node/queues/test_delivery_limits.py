@@ -11,7 +11,8 @@ from quorumlog.proto import client_pb2 as pb
 from tests.node.queues.rig import Attached
 
 
-@pytest.mark.sweep(quick=10)
+@pytest.mark.slow
+@pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize("seed", range(20))
 def test_no_interval_exceeds_the_rate_and_no_moment_max_running(seed):
     rng, times, running, sent = random.Random(seed), [], [], 0

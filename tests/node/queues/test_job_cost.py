@@ -79,6 +79,7 @@ def with_idle_workers(count):
     return lines_run(lambda: [(queue.send(b"x"), queue.call(calls.settle, [])) for _ in range(100)])
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("cost", [with_priorities, with_held_messages, with_idle_workers])
 def test_a_job_costs_the_same(cost):
     assert cost(250) < 1.2 * cost(1)

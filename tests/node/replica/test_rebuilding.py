@@ -28,6 +28,7 @@ def send(rig, entries):
     rig.settle()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_runs_lead_to_the_same_state_as_single_entries(seed):
     rng, log, rig, expected = random.Random(seed), Log(), Rig(), replayed([])

@@ -102,6 +102,7 @@ def test_any_rule_gives_a_later_time_or_a_clear_error(fields):
     assert outcome
 
 
+@pytest.mark.slow
 @given(st.dictionaries(IDS, TIMES), st.tuples(TIMES, IDS), st.integers(1, 6), st.sets(IDS, max_size=3))
 def test_a_page_of_timers_continues_after_any_place(times, after, limit, skip):
     table = TimerTable()

@@ -73,6 +73,7 @@ def values(site, topic):
         return [record.value for record in consumer]
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_permissions_of_the_guide_are_enough(site, topic, run_as, user_with, capfd):
     assert run_as(user_with(COPY), "archive run lake logs --until-idle") == 0
     assert run_as(user_with(COPY), "archive status lake") == 0

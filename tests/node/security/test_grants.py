@@ -34,6 +34,7 @@ def alter(state, vhosts=None, **fields):
     return change
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pattern", ["", "^$", ".*", "b", "^a", "b$", r"^(?!a\.).*", "(?i)^[A-B]{2}$", "^/"])
 def test_a_pattern_matches_anywhere_in_a_name_and_only_in_its_vhost(pattern):
     vhosts = "/", "a", "a/b", "%2F", LONG_VHOST
@@ -104,6 +105,7 @@ def test_the_last_administrator_keeps_its_tag_and_its_password():
         assert "without an administrator" in alter(state, **fields).message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_random_changes_agree_with_a_model_a_snapshot_and_a_restore(seed):
     rng, state, model = random.Random(seed), SecurityState(), {}

@@ -182,6 +182,7 @@ def indirect_calls(handles):
     ]
 
 
+@pytest.mark.sweep(quick=0)
 def test_random_calls_neither_see_nor_change_another_team():
     with Site(3) as site, ExitStack() as stack:
         site.native.topics.create("shared", partitions=1)

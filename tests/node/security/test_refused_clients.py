@@ -36,6 +36,7 @@ def refusals(site, user):
     return {(one.protocol, one.api, one.reason): one for one in found}
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_refused_login_leaves_no_connection_open(site):
     def open_files():
         return len(os.listdir(f"/proc/{site.node(1).pid}/fd"))

@@ -63,6 +63,7 @@ def test_retry_queues_that_lead_back_to_all_others_are_searched_once():
     assert after.allows.call_count < 1000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kept", "deny", "warns"),
     [

@@ -53,6 +53,7 @@ def test_a_ca_that_works_as_the_ca_file_also_works_among_the_systems(server, mon
         Provider(server.issuer.replace("127.0.0.1", "localhost")).keys()
 
 
+@pytest.mark.slow
 def test_a_new_key_and_one_that_was_briefly_missing_work_before_the_next_refresh(server, tmp_path):
     async def story():
         config = replace(CONFIG, data=tmp_path, oidc_issuer=server.issuer, oidc_ca_file=server.ca_file)

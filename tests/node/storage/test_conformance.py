@@ -136,6 +136,7 @@ def test_deleting_what_is_absent_does_nothing(storage: Storage) -> None:
     assert everything(storage, Family.LOG) == [(b"b", b"2")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("start", "end", "limit", "expected"),
     [
@@ -294,6 +295,7 @@ def apply_to_model(model: dict[Family, dict[bytes, bytes]], change: tuple[str, F
         model[family] = {k: v for k, v in model[family].items() if not min(key, value) <= k < max(key, value)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("implementation", IMPLEMENTATIONS)
 @settings(max_examples=25, suppress_health_check=[HealthCheck.too_slow], print_blob=True)
 @given(steps=STEPS, start=KEYS, end=KEYS, reverse=st.booleans(), limit=st.none() | st.integers(0, 5))

@@ -25,6 +25,7 @@ def blob_bytes(node):
             return sum(file.stat().st_size for file in (node.data / "db").glob("*.blob"))
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_deleted_topic_is_freed_despite_a_kill(make_cluster):
     cluster = make_cluster(nodes=1)
     (node,) = cluster.processes

@@ -129,6 +129,7 @@ def test_lag_is_told_once_and_from_the_disk_too(watched: Watched) -> None:
     until(lambda: lag("quorumlog_group_lag_age_seconds") == [0], "it has caught up")
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_member_that_joins_is_a_rebalance(watched: Watched) -> None:
     watched.cluster.create_topic("shared")
     with quorumlog.connect(watched.cluster.bootstrap) as client, client.consumer("shared", group="busy") as consumer:
@@ -175,6 +176,7 @@ def test_a_published_message_continues_the_trace_in_its_header(watched: Watched)
     assert watched.scrape().values("rpc_server_call_duration_seconds_count", rpc_method=method) == [1]
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_consume_stream_is_traced_and_counted_once_and_its_group_has_a_lag(watched):
     watched.cluster.create_topic("consumed")
     trace_id, topic = bytes(range(2, 18)), {"messaging_destination_name": "consumed"}

@@ -62,6 +62,7 @@ async def served(address: str, folder: Path | None) -> set[str]:
         return {method for method in sorted(OF_CLIENTS | OF_PEERS) if await is_served(channel, method)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("certificates", [True, False], ids=["mutual", "clients need no certificate"])
 def test_everybody_is_served_what_is_theirs_and_nothing_else(pki: Pki, tmp_path: Path, certificates: bool) -> None:
     anonymous = set() if certificates else OF_CLIENTS
@@ -86,6 +87,7 @@ def test_everybody_is_served_what_is_theirs_and_nothing_else(pki: Pki, tmp_path:
     asyncio.run(story())
 
 
+@pytest.mark.slow
 def test_a_service_without_a_role_is_served_to_nobody(
     pki: Pki, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -104,6 +104,7 @@ def test_half_an_authority_is_not_replaced(pki: Pki, lost: str, capsys: pytest.C
     assert read_tls(pki.folder / "node-1") == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("given", "said"),
     [
@@ -218,6 +219,7 @@ def foreign(folder: Path, key: rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey, *
     return with_file(folder, "tls.crt", own + signed("between", "root", signs))
 
 
+@pytest.mark.slow
 def test_another_kind_of_authority_will_do_unless_grpc_would_fail_or_be_fooled(tmp_path: Path) -> None:
     key = rsa.generate_private_key(65537, 2048)
     check(foreign(tmp_path, key), "one")
@@ -227,6 +229,7 @@ def test_another_kind_of_authority_will_do_unless_grpc_would_fail_or_be_fooled(t
         check(foreign(tmp_path, ec.generate_private_key(ec.SECP521R1())), "one")
 
 
+@pytest.mark.slow
 def test_config_check_looks_at_the_certificate_and_at_who_could_listen(
     pki: Pki, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -98,6 +98,7 @@ def test_a_certificate_is_forgotten_a_week_after_its_last_connection(pki):
     assert tls.times_left().recorded_names == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("protocol", "issuer"), [("mqtt", "ours"), ("grpc", "devices")])
 def test_a_fleet_neither_fills_the_memory_nor_hides_a_program(protocol, issuer):
     """The devices differ in protocol or issuer from two programs, which connect before and after them."""
@@ -141,6 +142,7 @@ def test_the_record_stays_ordered_and_bounded(seed, monkeypatch):
             assert all(1 <= len(uses) <= in_use.CERTIFICATES_PER_NAME_MAX for uses in clients)
 
 
+@pytest.mark.slow
 def test_an_ending_authority_is_named_and_renewed_with_all_that_it_has_issued(tmp_path):
     def finding_codes(node_folder):
         tls, _clock = reloader(node_folder)

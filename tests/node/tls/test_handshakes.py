@@ -47,6 +47,7 @@ def give_up_if_hopeless(wait: Wait) -> None:
         raise wait.cause
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("of_node", "of_client", "host", "stage", "said"),
     [

@@ -28,6 +28,7 @@ def spy(node, *methods):
     return lambda: sum(one.call_count for one in spies)
 
 
+@pytest.mark.slow
 @pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("policy", "pause"), [("delete", 1), ("delete", 23), ("compact,delete", 2)])
 def test_a_record_is_readable_for_its_retention_and_at_most_15_seconds_more(policy, pause):
@@ -62,6 +63,8 @@ def test_a_written_log_in_which_nothing_expires_is_not_read():
     assert reads() == 0
 
 
+@pytest.mark.slow
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("kept", [0, 1])
 def test_a_few_deleted_records_are_dropped_in_time_without_an_entry_and_then_cost_nothing(kept):
     node = LoneBroker(erase_seconds=90, scrub_bytes_per_second=0)
@@ -119,6 +122,7 @@ def test_a_hold_delays_the_cut():
     assert not is_stored(node, b"secret")
 
 
+@pytest.mark.slow
 def test_a_pending_timer_is_copied_out_of_the_way_once():
     node = LoneBroker(erase_seconds=10, scrub_bytes_per_second=0)
     node.create("t")

@@ -40,6 +40,7 @@ def test_a_partition_keeps_its_size_and_gives_the_space_back_that_it_cut(node: L
     assert answers[0].partitions[0].error.log_start_offset == replica.partition.log_start_offset
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["time", "a shorter retention", "more records"])
 def test_an_idle_log_is_trimmed_at_the_next_check(node: LoneBroker, cause: str) -> None:
     node.create("t", retention_ms="3600000", retention_bytes=str(4 * MEBI))
@@ -68,6 +69,7 @@ def test_records_go_when_they_are_too_old(node: LoneBroker) -> None:
     assert replica.partition.log_start_offset == replica.high_watermark == 3
 
 
+@pytest.mark.slow
 def test_without_a_limit_nothing_is_trimmed(node: LoneBroker) -> None:
     node.create("t", retention_ms="-1")
     fill(node, 12)

@@ -46,6 +46,7 @@ def test_a_hundred_quiet_partitions_get_one_snapshot_each_within_20_seconds():
     assert node.storage.sequence_number() == sequence
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("rate", "expected"), [(0, []), (0.1, [1, 2]), (100, [1, 2, 0])])
 def test_the_budget_goes_to_the_longest_replays_and_not_to_short_ones(rate, expected):
     node, replicas, written = node_with(4, background_snapshots_per_second=rate)

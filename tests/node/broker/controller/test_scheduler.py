@@ -125,6 +125,7 @@ def test_other_voters_are_wished_once_there_are_enough_and_not_again_before_they
     assert lonely.voters == [1, 2, 3], "the first three do not vote yet"
 
 
+@pytest.mark.slow
 def test_a_full_disk_changes_nothing_about_who_votes_and_who_has_what() -> None:
     lonely = Lonely()
     lonely.settled()
@@ -159,6 +160,7 @@ def test_a_drained_node_is_emptied_a_few_groups_at_a_time() -> None:
     assert on(lonely.groups, 1) == len(lonely.groups) - GROUPS_MAX
 
 
+@pytest.mark.slow
 def test_a_node_that_is_down_is_emptied_a_few_groups_at_a_time_as_well() -> None:
     lonely = Lonely()
     lonely.settled()
@@ -187,6 +189,7 @@ def test_groups_that_wait_for_room_on_a_disk_do_not_hold_up_the_others() -> None
     assert (on(lonely.groups, 2), on(lonely.groups, 3)) == (GROUPS_MAX, GROUPS_MAX)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("down", [False, True])
 def test_groups_move_a_few_at_a_time_also_while_a_node_that_they_stay_on_is_down_or_full(down: bool) -> None:

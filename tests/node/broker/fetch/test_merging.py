@@ -114,6 +114,7 @@ def as_kafka(batches):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize("seed", range(20))
 def test_every_reader_gets_the_records_of_the_stored_batches(seed):

@@ -137,6 +137,7 @@ def test_a_session_serves_only_its_connection_its_version_and_the_next_epoch(nod
     assert client.fetch({}) == Code.FETCH_SESSION_TOPIC_ID_ERROR
 
 
+@pytest.mark.slow
 def test_sessions_are_bounded_and_end_with_their_connections(node, monkeypatch):
     room_bytes = 1.5 * WIDTH * fetch_sessions.PARTITION_BYTES
     monkeypatch.setattr(fetch_sessions, "POOL_SHARE", room_bytes / node.api.pool.size_bytes_max)
@@ -153,6 +154,7 @@ def test_sessions_are_bounded_and_end_with_their_connections(node, monkeypatch):
     assert (node.api.pool.held_bytes, node.broker.parts.fetching._watchers._waiting) == (0, {})
 
 
+@pytest.mark.slow
 def test_a_fetch_of_ten_thousand_partitions_is_read_over_several_turns(node, calls_of):
     reads = calls_of(PartitionReader, "read")
     answers = fetch(node, *WANTED[:10] * 1000)

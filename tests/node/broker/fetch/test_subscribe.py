@@ -15,6 +15,7 @@ def node() -> LoneBroker:
     return LoneBroker()
 
 
+@pytest.mark.slow
 def test_many_small_pushes_do_not_nest(node: LoneBroker) -> None:
     node.create("t")
     sent: list[pb.FetchResponse] = []

@@ -36,6 +36,7 @@ def test_methods_have_the_layouts_of_the_specification():
     assert (arguments, method_frame(7, method, *arguments)) == (["q", False, True, False, False, True, b""], data)
 
 
+@pytest.mark.sweep(quick=0)
 @given(st.dictionaries(NAMES, VALUES, min_size=1, max_size=3))
 def test_tables_agree_with_pamqp(table):
     check_table(theirs := encode.field_table(table)[4:])

@@ -189,6 +189,7 @@ def test_transactions(site):
     refused(other.connection, 406, lambda new: (new.confirm_delivery(), new.tx_select()))
 
 
+@pytest.mark.sweep(quick=0)
 def test_body_sizes(site):
     """Empty, around the frame boundary and 8 MiB, to a reader with smaller frames than the writer's."""
     channel, reader = site.channel(), site.connect(frame_max=8192).channel()

@@ -25,6 +25,7 @@ BYTES = st.none() | st.binary() | st.sampled_from([63, 64, 8191, 8192]).map(byte
 HEADERS = st.lists(st.tuples(st.text("aé."), BYTES), max_size=2).map(tuple)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(BYTES, BYTES, st.integers(0, 2**62), HEADERS), min_size=1), st.integers(0, 4), st.integers(1))
 @example([(b"v", None, 5, ())] * 9000, 0, 1 << 20)
 def test_records_survive_conversion_to_columns_and_back(records, codec, limit):

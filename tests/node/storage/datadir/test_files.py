@@ -335,6 +335,7 @@ def test_the_machine_stops_at_the_step_it_was_told_to() -> None:
     assert files.list_names("") == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_replace_is_old_or_new_at_every_crash_point(seed: int) -> None:
     random = Random(seed)

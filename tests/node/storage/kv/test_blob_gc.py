@@ -124,6 +124,7 @@ def test_mixed_retention_stays_within_the_write_budget_and_frees_space(storage):
     assert_intact(node)
 
 
+@pytest.mark.slow
 def test_deleting_a_topic_frees_its_space_beyond_the_budget(storage):
     node = Logs(storage, 3, 8 << 10)
     node.append(24 * MB)
@@ -137,6 +138,7 @@ def test_deleting_a_topic_frees_its_space_beyond_the_budget(storage):
     assert_intact(node)
 
 
+@pytest.mark.slow
 def test_a_nearly_full_disk_gets_all_space_back_if_copies_fit(large_files, storage):
     node = Logs(storage, 8, 4 << 10)
     node.append(8 * MB)
@@ -161,6 +163,7 @@ def test_no_blob_file_is_written_until_enabled_and_older_entries_are_freed_too(t
         assert_intact(node)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", [0, 9, 40, 500], ids=["key length", "value length", "key", "value"])
 def test_a_damaged_blob_costs_one_entry_and_its_file_goes_after_the_repair(storage, at):
     node = Logs(storage, 1, 1000)

@@ -50,6 +50,7 @@ def delete_secrets(node, size_bytes):
     node.storage.reclaim(Family.LOG, [group_range(99)])
 
 
+@pytest.mark.slow
 @linux
 def test_a_few_entries_leave_blobs_tables_and_the_wal_by_the_deadline_despite_a_restart(storage):
     node = Logs(storage, 2, 16 << 10)
@@ -102,6 +103,7 @@ def test_a_file_that_a_copy_shares_is_not_overwritten(storage, tmp_path):
     assert_intact(node)
 
 
+@pytest.mark.slow
 def test_a_pass_is_paced_waits_for_room_and_frees_files_as_it_goes(large_files, storage):
     node = Logs(storage, 1, 16 << 10)
     run(storage, 0, 1)
@@ -141,6 +143,7 @@ def test_small_deletions_share_a_compaction(storage):
     assert storage.flush.call_count == 1
 
 
+@pytest.mark.sweep(quick=0)
 def test_copying_after_regular_trims_is_spread_over_time(large_files, storage):
     node = Logs(storage, 3, 8 << 10)
     node.append(24 * MB)

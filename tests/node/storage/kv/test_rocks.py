@@ -64,6 +64,7 @@ def folder(tmp_path: Path) -> Path:
 # --- processes ---
 
 
+@pytest.mark.slow
 def test_what_was_synced_survives_a_killed_process(folder: Path) -> None:
     child = run_child(
         "storage = RocksStorage(Path(sys.argv[1]))\n"
@@ -123,6 +124,7 @@ def filled(folder: Path, value_bytes: int) -> None:
     storage.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value_bytes", [200, 5000])
 def test_a_flipped_bit_is_never_the_end_of_a_scan(folder: Path, value_bytes: int) -> None:
     filled(folder, value_bytes)
@@ -144,6 +146,7 @@ def test_a_flipped_bit_is_never_the_end_of_a_scan(folder: Path, value_bytes: int
     storage.close()
 
 
+@pytest.mark.slow
 def test_a_flipped_bit_in_the_log_is_refused_or_shows_in_the_sequence_number(folder: Path) -> None:
     child = run_child(
         "storage = RocksStorage(Path(sys.argv[1]))\n"
@@ -196,6 +199,7 @@ def test_a_lost_log_shows_in_sequence_number_or_database_id(folder: Path) -> Non
     storage.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["lost", "flipped"])
 def test_whatever_a_damaged_log_takes_with_it_whole_batches_are_left(folder: Path, damage: str) -> None:
     child = run_child(
@@ -320,6 +324,7 @@ def test_a_full_disk_is_a_failed_write_and_loses_nothing_synced(small_disk: Path
     storage.close()
 
 
+@pytest.mark.slow
 def test_a_storage_behind_with_flushing_says_busy_and_takes_the_same_batch_later(folder: Path) -> None:
     storage = RocksStorage(folder, memory=MemoryBudget(log_memtable_bytes=64 << 10))
     refusals: list[str] = []

@@ -76,6 +76,7 @@ def damaged(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[Ro
         assert (path / DAMAGED_NAME).exists(), "only the damage makes closing fail"
 
 
+@pytest.mark.sweep(quick=5)
 @pytest.mark.parametrize(
     "read",
     [

@@ -51,6 +51,8 @@ def reclaimable_bytes(node):
     return node.storage.reclaimable_bytes(sum(log.size_bytes for log in node.logs), entries)
 
 
+@pytest.mark.sweep(quick=1)
+@pytest.mark.slow
 @linux
 @pytest.mark.parametrize("how", ["removed", "trimmed"])
 def test_one_of_seven_topics_is_freed_without_copying_the_others(storage, how):
@@ -159,6 +161,7 @@ def test_a_file_that_is_flushed_during_the_copying_of_a_half_copied_one_can_be_f
     assert_intact(node)
 
 
+@pytest.mark.slow
 def test_copying_rests_beyond_the_base_rate_unless_the_disk_is_nearly_full(large_files, storage):
     node = Logs(storage, partitions=7, entry_bytes=8 << 10)
     node.append(21 * MB)

@@ -77,6 +77,7 @@ def test_what_is_encoded_is_decoded(
     assert header.next_offset == base_offset + count
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("position", range(HEADER_BYTES))
 def test_every_flipped_bit_of_the_header_is_caught(position: int) -> None:
     for bit in range(8):

@@ -136,6 +136,7 @@ def test_a_crash_at_any_write_leaves_the_old_log_or_the_new_one() -> None:
         assert len(entries) == reopened.last_index() - reopened.first_index() + 1
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.slow
 def test_a_write_ahead_log_torn_anywhere_within_leaves_the_old_log_or_the_new_one(tmp_path: Path) -> None:
     storage = RocksStorage(tmp_path / "database")

@@ -114,6 +114,7 @@ def test_a_record_from_the_future_spoils_no_seek(is_trimmed):
     assert partition.storage.entries_read < 4 * ENTRIES_PER_ROW
 
 
+@pytest.mark.slow
 @pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize("seed", range(12))
 def test_seeks_match_a_list_after_any_history(seed, monkeypatch):
@@ -147,6 +148,7 @@ def test_seeks_match_a_list_after_any_history(seed, monkeypatch):
             assert partition.seek(start, end, wanted_ms) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "sizes",
     [[900_000], [300_000], [20_000], [900_000, 10], [900_000, 400_000, 100_000, 50_000, 1000]],

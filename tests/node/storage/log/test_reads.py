@@ -20,6 +20,7 @@ class Counting(MemoryStorage):
         return super().get_many(family, keys)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("counts", [[3], [0, 0, 0, 1, 2, 20]], ids=["even", "uneven"])
 def test_every_offset_is_found(counts):
     storage, rng, payload, index_of = Counting(), random.Random(1), bytes(40), []

@@ -180,6 +180,7 @@ def crash_points(run: Callable[[Machine], object], make: Callable[[int], Machine
     return machine.files.steps - before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_a_crash_at_any_step_of_making_a_folder_never_leaves_half_an_identity(seed: int) -> None:
     for stop in range(crash_points(Machine.open, Machine)):

@@ -520,6 +520,7 @@ def vote_again(opened: Opened, state: HardState) -> None:
     opened.votes.sync()
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("restored", [("votes",), ("watermark",), ("votes", "watermark")])
 def test_an_older_copy_of_a_small_file_beside_the_database_forgets_no_vote(
     restored: tuple[str, ...], node: Node, tmp_path: Path, runner: Runner

@@ -43,6 +43,7 @@ def files_in(folder: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("harm", ["none", "a flipped bit in the write-ahead log", "no manifest"])
 def test_nothing_in_the_data_folder_is_different_afterwards(tmp_path: Path, group: HostedGroup, harm: str) -> None:
     database = tmp_path / FOLDER / "db"
@@ -66,6 +67,7 @@ def test_what_operators_keep_there_is_not_in_the_way(tmp_path: Path, group: Host
     assert salvaged.folder == FOLDER
 
 
+@pytest.mark.slow
 def test_a_disk_without_room_is_told_how_much_it_needs(
     tmp_path: Path, group: HostedGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -275,6 +275,7 @@ class Machine:
         self.database.crash()
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_crash_at_any_step_of_replacing_a_damaged_database_forgets_nothing() -> None:
     steps = 0
     while True:
@@ -911,6 +912,7 @@ def test_a_half_made_copy_that_filled_the_disk_is_in_the_way_of_no_start(
     opened.close()
 
 
+@pytest.mark.sweep(quick=0)
 def test_unreadable_rows_of_meta_bring_the_node_into_repair(folder: Path) -> None:
     harmed = 0
     for number in range(len(tables(folder))):
