@@ -141,17 +141,45 @@ def test_dev_prints_its_nodes_and_ready_and_never_restarts_one(make_dev: MakeDev
         assert not runs(pid)
 
 
-def test_dev_starts_again_from_its_data(make_dev: MakeDev, tmp_path: Path) -> None:
-    first = make_dev("--port", 0, "--data", tmp_path / "data")
-    before = status(first.until_ready().split(",")[0])
+def test_dev_starts_again_from_its_data_which_other_starts_leave_alone(make_dev: MakeDev, tmp_path: Path) -> None:
+    def refusal(*arguments: object) -> str:
+        process = make_dev(*arguments).process
+        said, errors = process.communicate(timeout=LINE_SECONDS)
+        assert process.returncode == 1
+        assert "ready" not in said
+        return errors
+
+    data = tmp_path / "data"
+    port = free_dev_port()
+    first = make_dev("--port", port, "--nodes", 1, "--data", data)
+    address = first.until_ready(1)
+    cluster_id = status(address).cluster_id
+    config = (data / "node-1/node.toml").read_text()
+
+    # While it runs, another dev takes neither its data nor, through its ports, its cluster.
+    errors = refusal("--port", 0, "--nodes", 1, "--data", data)
+    assert f"in use by process {first.nodes[1][0]}" in errors
+    assert "another --data" in errors
+    errors = refusal("--port", port, "--nodes", 1, "--data", tmp_path / "other")
+    assert f"cannot listen on 127.0.0.1:{port}" in errors
+    assert "--port" in errors
+    assert status(address) is not None, "the first one goes on"
+    assert (data / "node-1/node.toml").read_text() == config, "with its configuration"
     assert first.interrupt() == 0
-    second = make_dev("--data", tmp_path / "data")
-    after = status(second.until_ready().split(",")[0])
-    assert second.nodes.keys() == first.nodes.keys()
-    assert [address for _, address in second.nodes.values()] == [address for _, address in first.nodes.values()]
-    assert before is not None
-    assert after is not None
-    assert before.cluster_id == after.cluster_id, "founded once"
+
+    # Options that contradict the data are refused.
+    for nodes in (2, 3):
+        errors = refusal("--port", 0, "--nodes", nodes, "--data", data)
+        assert f"holds 1 nodes, --nodes says {nodes}: leave --nodes out" in errors
+    other_port = free_dev_port()
+    errors = refusal("--port", other_port, "--nodes", 1, "--data", data)
+    assert f"from port {port} on" in errors
+    assert f"--port says {other_port}" in errors
+    assert "leave --port out" in errors
+
+    second = make_dev("--data", data)
+    assert second.until_ready(1) == address
+    assert status(address).cluster_id == cluster_id
     assert second.interrupt() == 0
 
 
@@ -273,20 +301,6 @@ def test_dev_whose_first_start_was_cut_short_starts_the_second_time(make_dev: Ma
     assert second.interrupt() == 0
 
 
-def test_second_dev_on_the_same_data_says_so_and_harms_nothing(make_dev: MakeDev, tmp_path: Path) -> None:
-    first = make_dev("--port", 0, "--nodes", 1, "--data", tmp_path / "data")
-    address = first.until_ready(1)
-    config = (tmp_path / "data/node-1/node.toml").read_text()
-    second = make_dev("--port", 0, "--nodes", 1, "--data", tmp_path / "data")
-    _, errors = second.process.communicate(timeout=60)
-    assert second.process.returncode == 1
-    assert f"in use by process {first.nodes[1][0]}" in errors
-    assert "another --data" in errors
-    assert status(address) is not None, "the first one goes on"
-    assert (tmp_path / "data/node-1/node.toml").read_text() == config, "with its configuration"
-    assert first.interrupt() == 0
-
-
 def test_dev_on_ports_that_are_taken_names_them(make_dev: MakeDev, tmp_path: Path) -> None:
     port = free_dev_port()
     with socket.create_server(("127.0.0.1", port + 1)):  # an earlier cluster may have left it in TIME_WAIT
@@ -297,18 +311,6 @@ def test_dev_on_ports_that_are_taken_names_them(make_dev: MakeDev, tmp_path: Pat
     assert "--port" in errors
 
 
-def test_dev_does_not_take_the_cluster_that_has_its_ports_for_its_own(make_dev: MakeDev, tmp_path: Path) -> None:
-    port = free_dev_port()
-    first = make_dev("--port", port, "--nodes", 1, "--data", tmp_path / "first")
-    first.until_ready(1)
-    second = make_dev("--port", port, "--nodes", 1, "--data", tmp_path / "second")
-    said, errors = second.process.communicate(timeout=60)
-    assert second.process.returncode == 1
-    assert "ready" not in said
-    assert f"cannot listen on 127.0.0.1:{port}" in errors
-    assert "--port" in errors
-
-
 def test_dev_with_a_folder_that_cannot_be_used_says_so(make_dev: MakeDev, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("in the way")
     dev = make_dev("--port", 0, "--nodes", 1, "--data", tmp_path / "file")
@@ -316,30 +318,6 @@ def test_dev_with_a_folder_that_cannot_be_used_says_so(make_dev: MakeDev, tmp_pa
     assert dev.process.returncode == 1
     assert f"the folder {tmp_path / 'file' / 'node-1'} cannot be used: Not a directory" in errors
     assert "--data" in errors
-
-
-def test_dev_with_another_number_of_nodes_than_its_data(make_dev: MakeDev, tmp_path: Path) -> None:
-    first = make_dev("--port", 0, "--nodes", 1, "--data", tmp_path / "data")
-    first.until_ready(1)
-    assert first.interrupt() == 0
-    for nodes in (2, 3):
-        second = make_dev("--port", 0, "--nodes", nodes, "--data", tmp_path / "data")
-        _, errors = second.process.communicate(timeout=60)
-        assert second.process.returncode == 1
-        assert f"holds 1 nodes, --nodes says {nodes}: leave --nodes out" in errors
-
-
-def test_dev_on_other_ports_than_its_data(make_dev: MakeDev, tmp_path: Path) -> None:
-    port, other = free_dev_port(), free_dev_port()
-    first = make_dev("--port", port, "--nodes", 1, "--data", tmp_path / "data")
-    first.until_ready(1)
-    assert first.interrupt() == 0
-    second = make_dev("--port", other, "--nodes", 1, "--data", tmp_path / "data")
-    _, errors = second.process.communicate(timeout=60)
-    assert second.process.returncode == 1
-    assert f"from port {port} on" in errors
-    assert f"--port says {other}" in errors
-    assert "leave --port out" in errors
 
 
 @pytest.mark.parametrize(("option", "value"), [("--nodes", 0), ("--nodes", 12), ("--port", 70000)])
