@@ -114,7 +114,7 @@ def test_a_bench_that_is_ended_leaves_no_nodes(number: signal.Signals, tmp_path:
 @pytest.mark.parametrize(
     "words", ["failover --kills 2", "failover --kills 2 --fault pause", "restart --restarts 2 --rate 500 -p 3"]
 )
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=0)
 def test_a_bench_of_failovers_loses_nothing_and_leaves_nothing_behind(words: str, tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "quorumlog", "bench", *words.split(), "--output", "json"],

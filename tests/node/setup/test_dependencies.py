@@ -33,6 +33,7 @@ def write_wheel(folder, package, version, requires="", tested=""):
     ],
     ids=["tested", "newest", "named"],
 )
+@pytest.mark.sweep(quick=1)
 def test_a_host_gets_the_tested_version_unless_told_otherwise(choice, expected, tmp_path, monkeypatch):
     for version in "123":
         write_wheel(tmp_path / "index", "helper", version)
