@@ -185,6 +185,7 @@ def test_a_rolling_upgrade_under_load_loses_nothing_and_can_be_undone_until_the_
         check_the_release_is_refused(release, cluster, client)
 
 
+@pytest.mark.sweep(quick=0)  # in CI, the rolling upgrade goes back to the release
 @pytest.mark.timeout(400)
 def test_the_release_reads_the_entries_and_snapshots_of_this_version_until_the_level_is_raised(release, make_cluster):
     """The sample passes through both. The release applies the entries as its followers do in a mixed cluster."""
@@ -235,6 +236,7 @@ def test_this_version_restores_a_group_into_nodes_of_the_release(release, make_c
     [(1, [sample_data.Log]), (2, [sample_data.Log]), (1, sample_data.PARTS)],
     ids=["initialized by the release", "initialized by this version", "with the whole sample"],
 )
+@pytest.mark.sweep(quick=1)
 @pytest.mark.timeout(300)
 def test_a_cluster_of_mixed_versions_starts_at_the_level_of_the_release(release, make_cluster, old, parts):
     cluster = make_cluster(nodes=2)
