@@ -45,6 +45,7 @@ def test_an_older_copy_elects_nobody_without_an_acknowledged_record(damage: str 
     assert values_on(world, lossy) == [b"a", b"b", b"c"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_an_older_copy_elects_nobody_either_after_it_was_started_and_stopped_alone() -> None:
     world, _ = with_topic(partitions=40)
     for partition in range(40):
@@ -107,6 +108,7 @@ def test_an_older_copy_that_has_voted_since_is_wiped() -> None:
     assert state_of(lossy) is NodeState.WIPED
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_copy_from_before_an_admission_is_taken_in_again() -> None:
     world, _ = with_topic()
     Admission(world)
@@ -127,6 +129,7 @@ def test_a_copy_from_before_an_admission_is_taken_in_again() -> None:
     assert values_on(world, lossy) == [b"a"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_cluster_goes_on_from_backups_that_were_made_while_it_was_stopped() -> None:
     world, _ = with_topic()
     acked(world, produce(leader(world), batch([b"a"])))

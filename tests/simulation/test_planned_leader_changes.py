@@ -45,7 +45,7 @@ def marks(worker):
 
 
 @pytest.mark.main_path
-@pytest.mark.sweep(quick=3)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("begin", [begin_transfer, begin_move, lambda _, node: node.broker.begin_stop()])
 @pytest.mark.parametrize("seed", range(2))
 def test_a_busy_consumer_notices_nothing(begin, seed):
@@ -115,6 +115,7 @@ def test_a_job_that_waits_for_the_confirmation_of_its_start_stays_new():
     assert marks(worker) == [(0, 1, False)] * 2
 
 
+@pytest.mark.sweep(quick=0)
 def test_after_a_failed_transfer_deliveries_go_on_and_a_crash_marks_them():
     world = with_jobs([b"a", b"a", b"b"])
     work(world, worker := Worker(world, 1, prefetch=2))

@@ -182,6 +182,7 @@ def test_the_window_is_bounded_by_count_and_by_memory_at_the_cost_of_the_largest
     assert (len(stored(world)), values_on(world, leader(world, topic="quiet"), topic="quiet")) == (50, [b"a"])
 
 
+@pytest.mark.sweep(quick=0)
 def test_doctor_warns_while_ids_last_under_a_minute(monkeypatch):
     monkeypatch.setattr(receipt_expiry, "REQUEST_MEMORY_BYTES", 16 << 20)  # per id, so that a node has memory for 8
     monkeypatch.setattr(receipt_expiry, "CLIENT_RETRY_SECONDS", 6)
@@ -261,6 +262,7 @@ def test_a_full_queue_refuses_new_requests_but_confirms_a_repeat():
     assert published(world, world.nodes[3], request_of(b"job", request_id="a")) is None
 
 
+@pytest.mark.sweep(quick=0)
 def test_an_election_is_waited_out_and_a_node_that_is_cut_off_sends_its_client_away():
     world, _ = with_topic()
     lone = leader(world)
@@ -299,7 +301,7 @@ PLACES = [(internal_producer.InternalProducer, step) for step in STEPS.split()]
 PLACES += [(LeaderCalls, "_attempt_after"), (LeaderCalls, "_finish"), (ProducerIds, "_allocate")]
 
 
-@pytest.mark.sweep(quick=4)
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(("place", "step"), PLACES)
 def test_an_exception_in_the_internal_producer_strands_no_later_write(place, step, monkeypatch):
     def fail(*_):

@@ -118,6 +118,7 @@ def last_of_two(*, trimmed: bool) -> tuple[World, SimNode, int, list[bytes]]:
     return world, node, gone, values
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("trimmed", [False, True])
 def test_a_group_whose_other_replicas_are_gone_gets_all_its_replicas_again(trimmed: bool) -> None:
     world, node, gone, values = last_of_two(trimmed=trimmed)
@@ -146,6 +147,7 @@ def recovered_where_no_target_assignment_names_it() -> tuple[World, SimNode, int
     return world, node, other, values + written(world, len(values))
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_copy_from_before_the_group_has_moved_on_is_kept_until_the_group_is_somewhere_else() -> None:
     world, node, other, values = recovered_where_no_target_assignment_names_it()
     restart(world, node)
@@ -174,6 +176,7 @@ def test_a_node_with_such_a_copy_is_neither_empty_nor_removed_until_the_group_is
     assert not any(topic.name == "t" for topic, _ in broker.catalogue.held_by(node.node_id))
 
 
+@pytest.mark.sweep(quick=0)
 def test_such_a_node_and_a_former_leader_that_it_does_not_reach_do_not_contradict_each_other_for_ever() -> None:
     world, node, other, _ = recovered_where_no_target_assignment_names_it()
     drain(world, node.node_id)
@@ -235,6 +238,7 @@ def test_a_replica_in_repair_that_has_more_is_not_replaced() -> None:
     assert replica_of(node).log_end_offset == len(values)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_replica_that_came_from_there_and_is_lost_comes_back_in_repair() -> None:
     world, node, _ = recovered_once()
     node.stop()
@@ -244,6 +248,7 @@ def test_a_replica_that_came_from_there_and_is_lost_comes_back_in_repair() -> No
     assert not replica_of(node).counting
 
 
+@pytest.mark.sweep(quick=0)
 def test_it_is_answered_although_the_group_moves_on_at_once() -> None:
     world, node, values = scene()
     lose_identity(world, node)
@@ -254,6 +259,7 @@ def test_it_is_answered_although_the_group_moves_on_at_once() -> None:
     assert values_on(world, others(world, node)[0]) == values
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_disk_that_fills_up_meanwhile_ends_it() -> None:
     world, node, _ = scene()
     lose_identity(world, node)
@@ -274,6 +280,7 @@ def test_records_behind_a_damaged_entry_are_kept_where_a_fold_stands_behind_it()
     assert values_on(world, node, start=10) == values[10:]
 
 
+@pytest.mark.sweep(quick=0)
 def test_it_is_told_of_damage_before_the_records_in_doubt() -> None:
     world, node, values = scene()
     lose_identity(world, node)
@@ -283,7 +290,7 @@ def test_it_is_told_of_damage_before_the_records_in_doubt() -> None:
     assert (told.first_offset_in_doubt, told.damaged_entries) == (len(values), 20)
 
 
-@pytest.mark.sweep(quick=3)
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("after_seconds", [0.03, 0.15, 0.4, 0.01, 0.05, 0.07, 0.1, 0.2, 0.25, 0.3])
 def test_a_power_cut_on_the_way_leaves_all_or_nothing(after_seconds: float) -> None:
     world, node, values = scene()
@@ -299,6 +306,7 @@ def test_a_power_cut_on_the_way_leaves_all_or_nothing(after_seconds: float) -> N
     assert values_on(world, node) == values
 
 
+@pytest.mark.sweep(quick=0)
 def test_it_waits_while_the_database_pushes_back() -> None:
     world, node, values = scene()
     lose_identity(world, node)
@@ -310,6 +318,7 @@ def test_it_waits_while_the_database_pushes_back() -> None:
     assert values_on(world, node) == values
 
 
+@pytest.mark.sweep(quick=0)
 def test_nothing_is_left_of_a_topic_that_is_deleted_meanwhile() -> None:
     world, node, _ = scene()
     lose_identity(world, node)
@@ -323,6 +332,7 @@ def test_nothing_is_left_of_a_topic_that_is_deleted_meanwhile() -> None:
     assert not rows_of(node, group_id)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_second_operator_is_told_what_is_under_way() -> None:
     world, node, _ = scene()
     lose_identity(world, node)
@@ -343,6 +353,7 @@ def test_a_replica_that_has_forgotten_nothing_is_not_replaced() -> None:
     assert "leave --quarantine out" in refused.hint
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("row", [MetaRow.LAST, MetaRow.REPLICA])
 def test_what_cannot_be_read_is_named_and_the_node_goes_on(row: MetaRow) -> None:
     world, node, _ = scene()
@@ -352,6 +363,7 @@ def test_what_cannot_be_read_is_named_and_the_node_goes_on(row: MetaRow) -> None
     assert not world.counts["exits"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_replica_that_cannot_be_salvaged_is_named_with_what_it_lacks() -> None:
     world, node, _ = scene()
     lose_identity(world, node)
@@ -361,6 +373,7 @@ def test_a_replica_that_cannot_be_salvaged_is_named_with_what_it_lacks() -> None
     assert not rows_of(node, group_of(world).group_id)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_replica_that_is_salvaged_and_cannot_be_opened_is_named_with_what_it_lacks() -> None:
     world, node, _, _ = last_of_two(trimmed=True)
     for key in list(set_aside(node).keys(Family.STATE)):
@@ -394,6 +407,7 @@ def test_offsets_of_groups_that_may_be_a_strangers_are_taken_only_from_a_folder_
     assert leaders(world, 0, GROUPS_TOPIC) == [node]
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_metadata_group_is_not_taken_from_there() -> None:
     world, node, _ = scene()
     lose_identity(world, node)

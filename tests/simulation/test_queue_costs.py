@@ -20,6 +20,7 @@ from tests.simulation.scenes import acked, batch, founded, leader, produce, repl
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
+@pytest.mark.sweep(quick=0)
 def test_backlogs_whose_batches_exceed_the_cache_decode_each_job_about_once(monkeypatch):
     monkeypatch.setattr(cache, "CACHE_BYTES_MAX", 100_000)
     monkeypatch.setattr(cache, "OPENED_BYTES_MAX", 0)
@@ -57,6 +58,7 @@ def test_a_delivery_visits_no_idle_consumer(monkeypatch, channel_limit):
     assert len(visits) == 10
 
 
+@pytest.mark.sweep(quick=0)
 def test_an_idle_connection_wakes_for_little_but_its_heartbeats(monkeypatch):
     world, ticks = founded(), calls_of(monkeypatch, AmqpConnection, "_tick")
     client = AmqpClient(world, world.nodes[1]).open(heartbeat=10)
@@ -69,6 +71,7 @@ def test_an_idle_connection_wakes_for_little_but_its_heartbeats(monkeypatch):
     assert client.closed
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_consumer_lists_what_it_holds_once_for_each_failover_and_in_steps(monkeypatch):
     monkeypatch.setattr(subscription, "CLAIMS_STEP_MAX", 7)
     world, writer, reader = with_queue()
@@ -95,7 +98,7 @@ def test_a_consumer_lists_what_it_holds_once_for_each_failover_and_in_steps(monk
     assert (stats(world).ready, stats(world).totals["acked"]) == (10, 50)
 
 
-@pytest.mark.sweep(quick=3)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("in_transaction", [False, True])
 @pytest.mark.parametrize("crash_after", [4, None, 1, 9])
 def test_many_messages_are_settled_in_steps_and_no_faster_than_they_commit(monkeypatch, crash_after, in_transaction):
@@ -129,6 +132,7 @@ def test_many_messages_are_settled_in_steps_and_no_faster_than_they_commit(monke
     assert (max(in_flight), max(map(times.count, times))) == (5, 10)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("closes", [False, True])
 def test_messages_that_return_in_steps_keep_their_order_for_a_single_active_consumer(monkeypatch, closes):
     monkeypatch.setattr(subscription, "SETTLEMENTS_MAX", 5)

@@ -62,7 +62,7 @@ def test_single_letters_leave_and_the_others_outlast_a_failover():
         assert [one.value for one in peeked.records] == values
 
 
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seconds", [0.004, 0.01, 0, 0.5])
 def test_a_redrive_of_selected_letters_loses_none_when_its_leader_crashes(seconds):
     kill(world := attached(), b"a", b"b", b"c", b"d")
@@ -78,6 +78,7 @@ def test_a_redrive_of_selected_letters_loses_none_when_its_leader_crashes(second
     assert ([job.value for job in worker.jobs], dead(world)) == ([b"b", b"d"], 2)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_redrive_reopens_records_on_another_node_across_its_failover():
     kill(world := attached(), b"a", b"b", b"c")
     if leader(world) is leader(world, topic="t.dead"):
@@ -98,6 +99,7 @@ def test_dead_letters_whose_records_have_expired_can_be_copied():
     assert (redrive(world, to="t").moved, dead(world), stats(world).ready) == (1, 0, 1)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("own_topic", [True, False])
 def test_the_doctor_names_a_missing_worker_a_full_table_and_the_message_that_pins_the_log(own_topic, monkeypatch):
     monkeypatch.setattr(queue_findings, "PINNED_BYTES_MIN", 1000)
@@ -172,6 +174,7 @@ def test_an_ack_from_before_an_unsafe_recovery_spares_the_new_message_at_its_off
     assert (old.offset, old.lost, new.value, stats(world).leased) == (new.offset, True, b"new", 1)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_queue_goes_on_after_a_recovery_from_a_snapshot_without_the_later_acks():
     world = with_queue(founded())
     (survivor := others(world, leader(world))[0]).crash()

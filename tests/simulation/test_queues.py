@@ -179,6 +179,7 @@ def test_a_record_beyond_the_byte_limit_of_an_amqp_queue_is_refused_alone():
     assert list(map(len, values_on(world, node))) == [4, 4, 2]
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_internal_producer_follows_a_failover_without_waiting_for_its_resend_timer(monkeypatch):
     monkeypatch.setattr(internal_producer, "RESEND_SECONDS", (20,))
     world = with_queue(founded())
@@ -193,7 +194,7 @@ def test_the_internal_producer_follows_a_failover_without_waiting_for_its_resend
     assert (errors, values_on(world, node)) == ([None, None], [b"a", b"b"])
 
 
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", [0, 3, 1, 2, *range(4, 20)])  # the first two differ in policy and in limits
 def test_every_message_ends_acked_or_dead_across_failovers(seed, monkeypatch):
     if seed % 4 > 1:
@@ -266,6 +267,7 @@ def test_acks_share_commits_until_the_program_waits_for_one(monkeypatch):
     assert commits[0] < 9 < commits[1]
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_backoff_is_not_stretched_by_one_clock_that_is_ahead():
     send(world := with_queue(founded(), backoff_min_ms=100), b"a")
     down, ahead, right = world.nodes.values()

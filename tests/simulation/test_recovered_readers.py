@@ -25,6 +25,7 @@ from tests.simulation.scenes import (
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("position", [2, 3, 4])
 def test_the_logs_part_before_what_a_deposed_leader_alone_had_appended(position: int) -> None:
     world, _ = with_topic()
@@ -47,6 +48,7 @@ def test_the_logs_part_before_what_a_deposed_leader_alone_had_appended(position:
     assert not fetched(world, fetch(deposed, 1, epoch=error.leader_epoch)).HasField("error")
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("again", [False, True], ids=["elected", "recovered again"])
 def test_the_logs_part_at_their_beginning_for_a_reader_of_a_recovery_that_was_lost(again: bool) -> None:
     world, _ = with_topic()

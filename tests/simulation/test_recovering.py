@@ -196,6 +196,7 @@ def test_whoever_comes_back_to_a_recovered_group_votes_although_another_is_still
     world.run_until(lambda: len(replica_of(node).voters) == 3, 10.0, "it does not spread")
 
 
+@pytest.mark.sweep(quick=0)
 def test_whoever_comes_back_to_a_recovered_group_votes_although_another_is_full() -> None:
     world = larger_world(5)
     settled(world)
@@ -212,6 +213,7 @@ def test_whoever_comes_back_to_a_recovered_group_votes_although_another_is_full(
     assert full.node_id not in replica_of(node).members
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_doctor_tells_of_a_recovered_group_that_takes_records_on_fewer_disks() -> None:
     world, node, back, gone = recovered_beside_two_that_are_down()
     assert node.broker is not None
@@ -241,6 +243,7 @@ def test_a_topic_that_is_made_right_after_a_recovery_goes_where_it_can_be_led() 
     assert {leader(world, partition, "later") for partition in range(3)} == {survivor}
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("lost", [1, 40])
 def test_whoever_has_what_was_given_up_takes_over_what_the_group_went_on_with(lost: int) -> None:
     world, _ = with_topic(make=SMALL)
@@ -261,6 +264,7 @@ def test_whoever_has_what_was_given_up_takes_over_what_the_group_went_on_with(lo
     acked(world, produce(leader(world, topic="later"), batch([b"later"]), topic="later"))
 
 
+@pytest.mark.sweep(quick=0)
 def test_no_state_of_what_was_given_up_comes_back_with_a_salvage() -> None:
     """The table that is lost had said that it is deleted."""
     world, _ = with_topic(make=SMALL)
@@ -286,7 +290,7 @@ def test_no_state_of_what_was_given_up_comes_back_with_a_salvage() -> None:
     assert len({broker.catalogue.digest() for broker in world.brokers().values()}) == 1
 
 
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("made", [0, 40])
 def test_whoever_has_what_was_given_up_takes_over_a_log_that_was_cut_since(made: int) -> None:
     """It has an entry where that log begins now, or has none there."""
@@ -326,6 +330,7 @@ def test_voters_left_behind_elect_nobody_once_they_have_heard_of_the_recovery() 
         assert set(replica_of(one).voters) == {1, 2, 3}
 
 
+@pytest.mark.sweep(quick=0)
 def test_whoever_has_an_entry_of_a_recovered_group_knows_who_votes() -> None:
     world, survivor = left_alone()
     recovered(world, survivor, "__cluster")
@@ -491,6 +496,7 @@ def test_whoever_asks_a_recovered_metadata_group_at_once_gets_no_id_again() -> N
     assert answer(world, answers).producer_id > IDS_SKIPPED_MIN
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_recovered_metadata_group_is_the_same_everywhere() -> None:
     world, survivor = left_alone(producer_ids=1000)
     recovered(world, survivor, "__cluster")
@@ -522,6 +528,7 @@ def test_a_replica_with_damage_among_what_it_has_applied_goes_on_by_its_state() 
     acked(world, produce(survivor, batch([b"c"])))
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_only_replica_of_a_trimmed_log_is_recovered_from_what_was_salvaged_without_folds(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -549,6 +556,7 @@ def begins_cluster_anew(node: SimNode) -> bool:
     return replica is not None and not replica.counting
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("restarted", [False, True])
 def test_a_topic_that_was_made_before_the_others_are_back_is_led(restarted: bool) -> None:
     world, _ = with_topic(make=SMALL)
@@ -590,6 +598,7 @@ def test_nodes_keep_what_a_group_lives_on_though_the_recovered_catalogue_has_it_
     assert values_on(world, leader(world)) == [b"a"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_nodes_keep_it_over_restarts_while_it_moves_back() -> None:
     world = larger_world(6)
     settled(world)
@@ -608,6 +617,7 @@ def test_nodes_keep_it_over_restarts_while_it_moves_back() -> None:
     assert values_on(world, leader(world)) == [b"a"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_nodes_keep_it_where_the_recovered_catalogue_has_not_heard_that_it_settled_once() -> None:
     world = World(1, nodes=6, groups_partitions=1)
     behind, before = settled_unknown_to_one(world)
@@ -621,6 +631,7 @@ def test_nodes_keep_it_where_the_recovered_catalogue_has_not_heard_that_it_settl
     assert values_on(world, leader(world)) == [b"a"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_group_heals_that_was_moved_and_whose_recovered_catalogue_waits_for_its_birth_on_wiped_nodes() -> None:
     world = World(1, nodes=6, groups_partitions=1)
     Admission(world)
@@ -634,6 +645,7 @@ def test_a_group_heals_that_was_moved_and_whose_recovered_catalogue_waits_for_it
     assert [values_on(world, world.nodes[node_id]) for node_id in group_of(world).replicas] == [[b"a"]] * 3
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_replica_of_a_wish_that_is_forgotten_goes_where_its_group_was_recovered_without_it() -> None:
     world = larger_world(4)
     settled(world)
@@ -658,6 +670,7 @@ def test_a_replica_of_a_wish_that_is_forgotten_goes_where_its_group_was_recovere
     assert sorted(hosts(world)) == sorted(before)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_replica_that_was_recovered_outlives_a_restart_wherever_the_recovered_catalogue_has_the_group() -> None:
     world = larger_world(6)
     settled(world)
@@ -672,6 +685,7 @@ def test_a_replica_that_was_recovered_outlives_a_restart_wherever_the_recovered_
     assert values_on(world, last) == [b"a"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_learner_goes_on_with_the_group_though_its_leader_died_without_a_word(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -704,6 +718,7 @@ def test_the_power_may_go_before_a_recovery_is_durable(monkeypatch: pytest.Monke
     assert values_on(world, leader(world)) == [b"a", b"b"], "the group is whole, as if nobody had asked"
 
 
+@pytest.mark.sweep(quick=0)
 def test_what_was_carried_out_of_the_old_catalogue_is_not_taken_for_the_new_one() -> None:
     world, _ = with_topic(make=SMALL)
     survivor = others(world, decider(world))[0]
@@ -752,6 +767,7 @@ def test_nothing_is_recovered_from_a_metadata_group_that_holds_nothing() -> None
     assert "has no data for topic '__cluster'" in told.error.message
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_group_recovered_before_it_had_settled_once_gets_other_replicas() -> None:
     world = World(1, nodes=5, groups_partitions=1)
     Admission(world)
@@ -772,6 +788,7 @@ def test_a_group_recovered_before_it_had_settled_once_gets_other_replicas() -> N
     world.run_until(lambda: len(replica_of(survivor).voters) == 3, 60.0, "it keeps one voter")
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_learner_of_a_wish_that_is_forgotten_goes() -> None:
     world = larger_world(3)
     settled(world)
@@ -816,6 +833,7 @@ def with_a_forgotten_topic() -> tuple[World, SimNode, int]:
     return world, node, group_id
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_replica_of_a_forgotten_topic_goes_at_the_next_start() -> None:
     _, node, group_id = with_a_forgotten_topic()
     node.stop()
@@ -895,6 +913,7 @@ def test_a_node_whose_admission_a_recovery_has_forgotten_is_told_so() -> None:
     assert survivor.expels(forgotten)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_second_recovery_from_the_node_that_the_first_one_forgot_stands() -> None:
     world, survivor, forgotten = with_a_forgotten_node()
     survivor.stop()
@@ -960,6 +979,7 @@ def test_a_recovered_state_is_copied_although_an_entry_on_the_way_to_it_goes_bad
     world.run_until(lambda: len(replica.voters) == 3, 30.0, "it stays the only copy")
 
 
+@pytest.mark.sweep(quick=0)
 def test_an_empty_replica_that_a_forgotten_wish_has_placed_goes_once_its_group_has_settled() -> None:
     world, stray = with_a_stray()
     world.start_all()
@@ -1011,6 +1031,7 @@ def test_a_partition_of_which_no_copy_is_left_goes_on_empty_as_the_doctor_says()
     acked(world, produce(other, batch([b"anew"])))
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_replica_that_waits_in_vain_for_what_is_on_a_dead_node_says_so() -> None:
     world = founded(make=SMALL)
     create_topic(world, "t", 1, replicas=1)
@@ -1031,7 +1052,7 @@ def test_a_replica_that_waits_in_vain_for_what_is_on_a_dead_node_says_so() -> No
     assert not other.broker.parts.reporting.status().findings
 
 
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("since", [3, 0, 1])
 def test_whoever_has_read_what_a_partition_had_before_it_went_on_empty_is_told_so(since: int) -> None:
     world = founded(make=SMALL)
@@ -1053,6 +1074,7 @@ def test_whoever_has_read_what_a_partition_had_before_it_went_on_empty_is_told_s
     assert not fetched(world, fetch(other, 0)).HasField("error")
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_replica_is_recovered_whose_last_entry_was_not_salvaged_and_whose_ends_were_lost_since() -> None:
     world = founded(make=SMALL)
     create_topic(world, "t", 1, replicas=1)
@@ -1074,6 +1096,7 @@ def test_a_replica_is_recovered_whose_last_entry_was_not_salvaged_and_whose_ends
     assert values_on(world, node) == [b"a"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_partition_goes_on_empty_whose_nodes_were_all_wiped_before_its_first_commit_was_known(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -1095,6 +1118,7 @@ def test_a_partition_goes_on_empty_whose_nodes_were_all_wiped_before_its_first_c
     acked(world, produce(other, batch([b"anew"])))
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_node_tells_whom_it_has_heard_too_lately_to_be_given_up() -> None:
     world = founded(make=SMALL)
     survivor, restarting, gone = world.nodes.values()

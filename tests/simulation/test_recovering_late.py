@@ -45,6 +45,7 @@ def test_the_recovered_replica_is_kept_until_the_group_has_moved_to_its_wish_aga
     assert hosts(world) == sorted(group_of(world).replicas)
 
 
+@pytest.mark.sweep(quick=0)
 def test_it_is_kept_as_well_while_the_recovery_waits_for_the_disk() -> None:
     world, unaware = left_unawares(0)
     unaware.hold_syncs()

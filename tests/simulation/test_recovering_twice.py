@@ -25,6 +25,7 @@ from tests.simulation.scenes import (
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_later_of_two_recoveries_that_do_not_know_of_each_other_stands() -> None:
     world, _ = with_topic(pace=Pace())
     first = survivor_that_lacks(world, 1)
@@ -54,6 +55,7 @@ def recover_at_once(world: World, *nodes: SimNode) -> None:
         assert not answer(world, one).HasField("error")
 
 
+@pytest.mark.sweep(quick=0)
 def test_one_of_two_recoveries_within_a_second_stands() -> None:
     world = founded(pace=Pace(), make=partial(World, nodes=5))
     create_topic(world, "t", 1, replicas=5)
@@ -71,6 +73,7 @@ def test_one_of_two_recoveries_within_a_second_stands() -> None:
     assert {tuple(values_on(world, one)) for one in world.nodes.values()} == {(b"a",)}
 
 
+@pytest.mark.sweep(quick=0)
 def test_whoever_missed_two_recoveries_still_makes_topics_that_can_be_led() -> None:
     world, _ = with_topic(pace=Pace())
     world.run(1.0)

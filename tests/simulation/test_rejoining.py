@@ -65,6 +65,7 @@ def test_it_catches_up_with_groups_that_sleep_and_stays_so_whatever_becomes_of_t
     assert waits_for(node) is None
 
 
+@pytest.mark.sweep(quick=0)
 def test_it_waits_for_a_node_that_may_be_restarting_and_not_for_one_that_is_gone() -> None:
     world, _ = with_topic()
     node, absent = others(world, leader(world))
@@ -104,6 +105,7 @@ def test_a_node_that_has_just_started_does_not_campaign_against_the_successor_it
     assert replica_of(node).raft.term == term
 
 
+@pytest.mark.sweep(quick=0)
 def test_alone_it_says_that_it_lacks_a_leader() -> None:
     world, _ = with_topic()
     for node in world.nodes.values():

@@ -84,6 +84,7 @@ def told_of_repair(node: SimNode) -> list[str]:
     return [one.message for one in node.broker.parts.findings.look() if "are in repair" in one.message]
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("restarted", [False, True])
 def test_a_repair_that_is_over_is_not_told_again_for_a_new_replica_that_waits(
     monkeypatch: pytest.MonkeyPatch, restarted: bool
@@ -109,6 +110,7 @@ def test_a_repair_that_is_over_is_not_told_again_for_a_new_replica_that_waits(
     assert lossy.broker.parts.reporting.status().state == "member"
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_replica_that_came_later_and_has_voted_is_told_of_while_it_is_in_repair() -> None:
     world = world_of(4)
     settled(world)
@@ -137,6 +139,7 @@ def test_what_it_takes_before_that_is_durable_makes_no_majority() -> None:
     assert in_repair(lossy) == sorted(lossy.broker.multi.replicas)  # type: ignore[union-attr]
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_restart_in_the_middle_begins_with_a_nonce_of_its_own() -> None:
     world, _ = with_topic()
     node = leader(world)
@@ -169,6 +172,7 @@ def test_without_a_majority_of_whole_voters_a_replica_stays_in_repair() -> None:
     assert values_on(world, lossy) == [b"a"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_it_tells_operators_in_a_word_for_all_its_replicas() -> None:
     world, _ = with_topic(partitions=2)
     world.run(1.0)  # every replica has promised something
@@ -185,6 +189,7 @@ def test_it_tells_operators_in_a_word_for_all_its_replicas() -> None:
     assert "keep the other nodes running" in what.fix
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_topic_that_is_made_meanwhile_does_without_it_where_others_have_room() -> None:
     world, _ = with_topic()
     # Not the leader of `__cluster`: with a disk that hangs it could tell the next one nothing of its repair.
@@ -234,6 +239,7 @@ def test_a_topic_is_led_that_was_made_while_half_its_nodes_lost_their_databases(
     acked(world, produce(leader(world), batch([b"a"])))
 
 
+@pytest.mark.sweep(quick=0)
 def test_leadership_is_not_offered_to_it(monkeypatch: pytest.MonkeyPatch) -> None:
     """An offer stops the writes of a group for an election timeout, and a replica in repair never takes it."""
     world, _ = with_topic()
@@ -296,7 +302,7 @@ def test_a_repair_does_not_end_while_entries_are_missing(monkeypatch: pytest.Mon
     assert values_on(world, leader(world)) == RECORDS
 
 
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("gone", ["row", "row and entries", "row, and entries everywhere", "row, and log before it"])
 def test_a_salvaged_replica_votes_as_its_group_does_though_what_says_so_is_of_another_time(
     gone: str, monkeypatch: pytest.MonkeyPatch
@@ -334,6 +340,7 @@ def test_a_salvaged_replica_votes_as_its_group_does_though_what_says_so_is_of_an
     assert not replica_of(node).leads
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_salvaged_replica_knows_who_votes_when_its_log_was_cut_since(monkeypatch: pytest.MonkeyPatch) -> None:
     snapshot_often(monkeypatch)
     world = founded()
@@ -415,6 +422,7 @@ def leaderless(world: World) -> list[str]:
     return [message for message in found if "although a majority of the voters is reachable" in message]
 
 
+@pytest.mark.sweep(quick=0)
 def test_operators_hear_of_groups_that_elect_nobody_and_not_of_elections() -> None:
     world, _ = with_topic(make=partial(World, nodes=4))
     world.run(2.0)
@@ -428,6 +436,7 @@ def test_operators_hear_of_groups_that_elect_nobody_and_not_of_elections() -> No
     assert len(leaderless(world)) == 4
 
 
+@pytest.mark.sweep(quick=0)
 def test_partitions_whose_majority_is_in_repair_do_not_keep_others_from_moving() -> None:
     world, broker = with_more_partitions_than_move_at_once()
     drained, *rest = (node_id for node_id in world.nodes if node_id != broker.node_id)

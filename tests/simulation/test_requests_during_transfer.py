@@ -50,6 +50,7 @@ def test_the_leader_of_a_partition_does_not_say_that_it_both_leads_and_does_not(
     assert error.message.endswith("; leadership is being transferred")
 
 
+@pytest.mark.sweep(quick=0)
 def test_nor_does_a_coordinator() -> None:
     world, _ = with_topic(1)
     world.run(11.0)  # the preferred leaders lead

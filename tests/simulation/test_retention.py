@@ -138,6 +138,7 @@ def test_a_living_replica_that_is_behind_is_waited_for(small: None) -> None:
     assert replica_of(node).raft.first_index > had + 1
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("trouble", ["its replica has stopped", "it hears nothing", "its disk hangs"])
 def test_a_replica_that_takes_nothing_is_not_waited_for_though_its_node_is_heard(
     small: None, monkeypatch: pytest.MonkeyPatch, trouble: str
@@ -269,6 +270,7 @@ def test_no_record_is_dropped_by_a_retention_that_was_changed_unheard() -> None:
     assert values_on(world, leader(world)) == [b"old"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_what_has_expired_goes_once_somebody_leads_cluster_again() -> None:
     world, _, three = with_an_old_record()
     for node in three:
@@ -279,6 +281,7 @@ def test_what_has_expired_goes_once_somebody_leads_cluster_again() -> None:
     world.run_until(lambda: replica_of(leader(world)).log_start_offset == 1, 5.0, "the record is still there")
 
 
+@pytest.mark.sweep(quick=0)
 def test_many_groups_are_looked_through_a_few_in_a_tick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retention, "GROUPS_PER_TICK_MAX", 2)
     world = founded(make=partial(World, nodes=1))

@@ -58,6 +58,7 @@ def test_it_keeps_what_the_group_counts_on() -> None:
     acked(world, produce(leader(world), batch([b"more"])))
 
 
+@pytest.mark.sweep(quick=0)
 def test_it_goes_when_it_is_sent_away_for_good() -> None:
     world, leading, other, returning = taken_back()
     group_id = group_of(world).group_id
@@ -70,6 +71,7 @@ def test_it_goes_when_it_is_sent_away_for_good() -> None:
     assert group_id not in returning.broker.multi.replicas
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_leader_that_has_not_heard_of_the_wish_does_not_move_its_group_back() -> None:
     world = world_of(5)
     settled(world)

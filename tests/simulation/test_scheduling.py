@@ -277,6 +277,7 @@ def test_bad_requests_store_nothing():
     assert replica_of(node).partition.timers.stored() is None
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_fetch_from_disk_does_not_read_through_a_long_run_of_timers(monkeypatch):
     monkeypatch.setattr(reads, "SKIPPED_BYTES_MAX", 1000)
     world, _ = with_topic()
@@ -366,6 +367,7 @@ def test_a_pause_outlasts_a_put_and_restarts_and_its_runs_are_skipped(many_snaps
     assert_replicas_agree(world)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_manual_run_is_the_last_run_on_every_replica_and_moves_no_regular_one(many_snapshots):
     def listed():
         node = leader(world)
@@ -403,6 +405,7 @@ def test_pages_list_each_delayed_message_once_and_no_other_timer(monkeypatch):
     assert found == sorted(range(1, 1100), key=due.__getitem__)
 
 
+@pytest.mark.sweep(quick=0)
 def test_delayed_messages_that_are_due_out_of_order_drain_on_a_full_disk(monkeypatch, many_snapshots):
     monkeypatch.setattr(exemptions, "DISK_FREE_BYTES_MIN", 12 * 80_000)
     world = with_queue(founded())
@@ -483,6 +486,7 @@ def test_runs_are_skipped_while_one_is_pending_through_restarts_and_a_new_put(se
     assert stored.skipped >= 7
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_skipped_run_holds_up_neither_another_schedule_nor_another_queue():
     world, _ = with_topic()
     skipping = pb.Schedule(name="s", cron="* * * * * *", skip_if_pending=True)
@@ -500,6 +504,7 @@ def test_a_skipped_run_holds_up_neither_another_schedule_nor_another_queue():
     assert visible(world).count(b"s") == 2
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_readers_following_queue_neither_ends_skipping_nor_prevents_a_purge():
     world, policy = with_queue(founded()), {"follows_retention": True, "ttl_ms": 1, "dead_letters": ""}
     call_queues(world, leader(world), "change_queue", pb.CreateQueueRequest(name="reader", topic="t", policy=policy))

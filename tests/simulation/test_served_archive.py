@@ -137,7 +137,7 @@ def test_readers_skip_nothing_while_the_store_fails_and_trims_overtake_them(tmp_
     assert sum(reader.archived_reads for reader in readers) > len(readers)
 
 
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_faulty_store_is_reported_and_delays_only_those_who_need_it(tmp_path, monkeypatch, fault):
     world = with_archive(tmp_path, partitions=4)
@@ -293,6 +293,7 @@ def test_deleting_a_topic_takes_the_backlogs_in_its_archive(tmp_path, kept_in):
     assert preview(world, calls.delete_topic("t")) == ({("unread", "behind"): 7} if kept_in else {})
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("kept_in", ["served archive", "unserved archive", None])
 def test_a_group_that_shares_messages_is_refused_a_start_in_the_archive(tmp_path, kept_in):
     world = with_trimmed_records(tmp_path, kept_in)
@@ -323,6 +324,7 @@ def test_a_group_that_shares_messages_is_refused_a_start_in_the_archive(tmp_path
         assert share.offsets() == [(11, 0) if reset == "latest" else (10, 1)]
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_share_group_may_start_at_a_time_after_all_records_of_a_served_archive(tmp_path):
     world = with_trimmed_records(tmp_path, "served archive")
     world.run(5)

@@ -304,6 +304,7 @@ def dispatcher_of(client):
     return client.broker.parts.queues.running(client.topic.partitions[0].group_id, queue.queue_id)
 
 
+@pytest.mark.sweep(quick=0)
 def test_fetches_skip_an_empty_partition_until_it_has_records_or_another_leader(monkeypatch):
     world, _, a, b = started(configs={})
     assert a.fetch() == b.fetch() == []
@@ -420,6 +421,7 @@ def test_a_group_id_has_one_type_also_in_a_snapshot():
     assert state.groups[GROUP].share
 
 
+@pytest.mark.sweep(quick=0)
 def test_idle_groups_and_queues_without_a_group_expire_unless_they_have_a_backlog(monkeypatch):
     monkeypatch.setattr(service, "SWEEP_SECONDS", 0.5)
     short = partial(GroupSettings, hour_seconds=1, retention_seconds=3, is_retention_set=True)
@@ -522,6 +524,7 @@ def test_a_long_backlog_is_counted_exactly_through_deletion_and_expiry():
     assert (stats.totals, admin.offsets()) == ({"acked": 7002, "missed": 5500, "expired": 1}, [(12_503, 0)])
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_record_that_is_deleted_while_locked_is_missed_when_its_member_leaves(monkeypatch):
     monkeypatch.setattr(findings, "OLD_MS", 10_000)
     world, admin, a, _ = started(1)

@@ -40,6 +40,7 @@ def test_a_slow_disk_leads_nothing_until_it_has_long_been_quick(fault, monkeypat
     assert (leader(world), replica_of(node).raft.term) == (node, term + 2)
 
 
+@pytest.mark.sweep(quick=0)
 def test_about_equally_slow_disks_keep_their_leaders_also_beside_a_node_that_restarts():
     world, node, term = loaded()
     for one in world.nodes.values():
@@ -51,6 +52,7 @@ def test_about_equally_slow_disks_keep_their_leaders_also_beside_a_node_that_res
     assert replica_of(node).raft.term == term
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_disk_that_pauses_now_and_then_keeps_its_leaders():
     world, node, term = loaded()
     for _ in range(3):

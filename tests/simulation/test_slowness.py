@@ -29,7 +29,7 @@ def slow_links(partitions: int, queued_max: int = 64) -> World:
     return world
 
 
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("partitions", "queued_max"), [(1, 64), (12, 2), (12, 64)])
 def test_a_link_that_is_full_carries_entries_and_not_copies_of_them(partitions: int, queued_max: int) -> None:
     world, records = slow_links(partitions, queued_max), batch([bytes(BATCH_SIZE_BYTES)])
@@ -99,6 +99,7 @@ def test_a_replica_leaves_repair_under_load_though_the_heartbeat_that_lets_it_wa
     world.run_until(lambda: replica_of(peer).counting, 10.0, "it stays in repair")
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_preferred_leader_gets_its_group_back_under_load_on_long_links() -> None:
     world = under_load(0.7, 0.05)
     preferred = leader(world)
@@ -111,6 +112,7 @@ def test_the_preferred_leader_gets_its_group_back_under_load_on_long_links() -> 
     assert replica_of(preferred).raft.term == term + 1
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_preferred_leader_whose_disk_is_too_slow_to_take_over_does_not_depose_the_leader_again_and_again() -> None:
     world = under_load(0.002, 4.0)
     preferred = leader(world)
@@ -124,6 +126,7 @@ def test_a_preferred_leader_whose_disk_is_too_slow_to_take_over_does_not_depose_
     assert replica_of(leader(world)).raft.term <= term + 4
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_slow_link_carries_mended_entries_and_not_copies_of_them() -> None:
     world, count, seconds_each = slow_links(1), 10, 4.0
     node = leader(world)

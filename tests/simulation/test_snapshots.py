@@ -112,6 +112,7 @@ def test_after_a_break_it_goes_on_where_it_stopped(small: None) -> None:
     assert sent[before].position >= PIECE * 5, "what had arrived is not sent again"
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_receiver_that_was_restarted_is_sent_it_anew(small: None) -> None:
     world, node, dead = behind()
     sent = pieces_sent(node)
@@ -124,6 +125,7 @@ def test_a_receiver_that_was_restarted_is_sent_it_anew(small: None) -> None:
     assert [chunk.position for chunk in sent].count(0) == 2
 
 
+@pytest.mark.sweep(quick=0)
 def test_another_leader_goes_on_with_it(small: None) -> None:
     world, node, dead = behind()
     sent = pieces_sent(node)
@@ -139,6 +141,7 @@ def test_another_leader_goes_on_with_it(small: None) -> None:
     assert more[0].position > 0, "replicas cut at the same folds, so the snapshot is the same"
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_pieces_of_one_that_entries_have_overtaken_are_let_go(small: None) -> None:
     world, node, dead = behind()
     (follower,) = (one for one in world.nodes.values() if one not in (node, dead))
@@ -168,6 +171,7 @@ def test_the_pieces_for_a_replica_that_has_stopped_are_let_go(small: None) -> No
     assert not dead.broker.parts.snapshots._receiving
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_pieces_for_a_learner_that_was_dropped_are_let_go(small: None, monkeypatch: pytest.MonkeyPatch) -> None:
     """Seed 3228: its replica stays until the group has arrived, and that may wait for a dead node."""
     monkeypatch.setattr(snapshot_transfer, "LEADERLESS_SECONDS", 5.0)
@@ -209,6 +213,7 @@ def test_its_pace_is_bounded(small: None) -> None:
     acked(world, produce(node, batch([b"meanwhile"])))
 
 
+@pytest.mark.sweep(quick=0)
 def test_its_pace_is_that_of_the_throttle_and_not_a_piece_in_a_tick(small: None) -> None:
     world, node, dead = behind()
     sent = pieces_sent(node)
@@ -220,6 +225,7 @@ def test_its_pace_is_that_of_the_throttle_and_not_a_piece_in_a_tick(small: None)
     assert len(sent) > 10
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_receiver_that_is_gone_holds_up_no_other(small: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot_transfer, "SENT_AT_ONCE_MAX", 1)
     world, node, gone, waiting = two_behind()
@@ -235,6 +241,7 @@ def test_a_receiver_that_is_gone_holds_up_no_other(small: None, monkeypatch: pyt
     assert same_state(world, node, gone)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_receiver_whose_disk_hangs_holds_up_no_other(small: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot_transfer, "SENT_AT_ONCE_MAX", 1)
     world, node, hanging, waiting = two_behind()
@@ -267,7 +274,7 @@ def test_a_piece_that_was_damaged_on_the_way_is_no_reason_to_take_it_over(small:
     assert same_state(world, node, dead)
 
 
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(6))
 def test_a_crash_while_it_is_installed_leaves_the_old_log_or_the_new_one(small: None, seed: int) -> None:
     world, node, dead = behind()
@@ -282,6 +289,7 @@ def test_a_crash_while_it_is_installed_leaves_the_old_log_or_the_new_one(small: 
     assert same_state(world, node, dead)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_crash_after_a_snapshot_of_the_catalogue_leaves_no_replica_of_a_deleted_topic(small: None) -> None:
     world, _ = with_topic()
     world.run(1.0)
@@ -328,6 +336,7 @@ def unreadable(monkeypatch: pytest.MonkeyPatch, node: SimNode, partition: int = 
     monkeypatch.setattr(replica_of(node, partition).snapshots, "read", fail)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("gone", [False, True])
 def test_a_leader_that_cannot_read_what_its_log_begins_with_lets_another_one_send_it(
     small: None, monkeypatch: pytest.MonkeyPatch, gone: bool
@@ -345,6 +354,7 @@ def test_a_leader_that_cannot_read_what_its_log_begins_with_lets_another_one_sen
     assert node.running, "it goes on"
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_leader_that_cannot_read_what_its_log_begins_with_hands_over_whenever_it_is_needed(
     small: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -361,7 +371,7 @@ def test_a_leader_that_cannot_read_what_its_log_begins_with_hands_over_whenever_
     world.run_until(lambda: same_state(world, leader(world), dead), 30.0, "nobody sends it the second time")
 
 
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("number", range(3))
 def test_leadership_comes_to_the_only_one_that_can_read_what_the_log_begins_with(
     small: None, monkeypatch: pytest.MonkeyPatch, number: int
@@ -375,6 +385,7 @@ def test_leadership_comes_to_the_only_one_that_can_read_what_the_log_begins_with
     world.run_until(lambda: same_state(world, sound, dead), 10.0, "nobody sends the snapshot")
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_snapshot_that_cannot_be_read_holds_up_no_other(small: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot_transfer, "SENT_AT_ONCE_MAX", 1)
     monkeypatch.setattr(snapshot_transfer.SnapshotTransfer, "_hand_over", lambda *_: None)  # nobody else may lead
@@ -388,6 +399,7 @@ def test_a_snapshot_that_cannot_be_read_holds_up_no_other(small: None, monkeypat
     world.run_until(lambda: same_state(world, node, dead, partition=sound), 10.0, "nobody sends the other one")
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("replicas", [1, 3])
 def test_the_only_replica_is_copied_whole_though_the_fold_that_its_log_begins_with_is_lost(
     small: None, monkeypatch: pytest.MonkeyPatch, replicas: int
@@ -435,6 +447,7 @@ def keep_full(world: World, node: SimNode, seconds: float) -> None:
     fill(seconds * 1e6)
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.usefixtures("small")
 def test_a_piece_that_waits_longer_than_its_sender_is_not_sent_again() -> None:
     world, node, dead = behind()
@@ -445,6 +458,7 @@ def test_a_piece_that_waits_longer_than_its_sender_is_not_sent_again() -> None:
     assert len(sent) == len({one.position for one in sent}) > 5
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.usefixtures("small")
 def test_more_snapshots_than_are_sent_at_once_come_over_a_link_that_is_never_empty(
     monkeypatch: pytest.MonkeyPatch,
@@ -457,6 +471,7 @@ def test_more_snapshots_than_are_sent_at_once_come_over_a_link_that_is_never_emp
     world.run_until(lambda: has_caught_up(dead, 6), 40.0, "not all snapshots come")
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.usefixtures("small")
 def test_a_log_is_not_cut_beyond_a_snapshot_that_is_on_its_way(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retention, "PATIENCE_SECONDS", 2.0)  # less than all its pieces take

@@ -51,6 +51,7 @@ def test_draining_parses_a_spilled_message_only_a_few_times(monkeypatch):
 
 
 @pytest.mark.main_path
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("bodies", "step"), [(BODIES, 1), ([b"%d" % number for number in range(1000)], 20)])
 def test_the_others_get_the_broadcast_and_the_stuck_ones_get_it_later(bodies, step):
     world, names = founded(), ("forgotten", "deaf", "holding", "leaving")
@@ -201,6 +202,7 @@ def test_a_damaged_file_stops_only_its_queue_until_it_can_be_read_and_a_start_de
     assert not on_disk(node)
 
 
+@pytest.mark.sweep(quick=0)
 def test_it_counts_towards_the_stored_bytes_of_its_team_and_leaves_room_for_durable_writes():
     world, _ = with_topic()
     set_limit(world, 1_000_000)

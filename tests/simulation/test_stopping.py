@@ -61,6 +61,7 @@ def test_a_stopping_node_hands_its_leadership_over_within_moments_and_without_an
     acked(world, produce(new, batch([b"b"])))
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_stopping_node_hands_over_a_few_partitions_at_a_time_and_serves_the_others_meanwhile() -> None:
     world, _ = with_topic(partitions=MANY)
     node = leader(world)
@@ -81,6 +82,7 @@ def test_a_stopping_node_hands_over_a_few_partitions_at_a_time_and_serves_the_ot
     assert all(heirs.count(other) > len(led) / 3 for other in others(world, node))
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_node_with_little_time_to_stop_hands_over_as_many_at_a_time_as_that_takes() -> None:
     world, _ = with_topic(partitions=MANY, pace=replace(FAST, stop_timeout_seconds=4 * ROUND_SECONDS))
     node = leader(world)
@@ -104,6 +106,7 @@ def test_a_stopping_node_goes_on_to_the_next_replica_when_one_does_not_take_over
     assert not node.broker.parts.shutdown.unfinished
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_node_that_has_not_taken_one_partition_over_is_not_offered_the_next_ones() -> None:
     world, _ = with_topic(partitions=MANY, pace=replace(FAST, stop_timeout_seconds=10.0))
     node = leader(world)
@@ -134,6 +137,7 @@ def test_a_partition_with_one_replica_takes_records_until_all_others_are_handed_
     assert answer(world, produce(node, batch([b"b"]), topic="sole")).error.code == pb.SHUTTING_DOWN
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_stopping_node_hands_over_to_one_that_stays_and_is_not_given_anything_back() -> None:
     world, _ = with_topic(partitions=3)
     world.run(2 * BALANCE_SECONDS)  # until the preferred replicas lead

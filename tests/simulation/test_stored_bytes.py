@@ -68,6 +68,7 @@ def test_timers_count_and_schedules_pause():
     assert b"run" in visible(world)
 
 
+@pytest.mark.sweep(quick=0)
 def test_an_idle_server_named_queue_counts_towards_its_makers_current_team():
     world, _ = with_topic(1)
     broker, team = leader(world).broker, Team("prefix", "shop.")

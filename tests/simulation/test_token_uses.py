@@ -73,6 +73,7 @@ def test_a_group_lasts_as_long_as_any_token_on_any_node_and_until_the_next_login
     assert recorded_groups(world) == "a"
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_fleet_that_reconnects_causes_few_entries_and_lines_and_is_counted_in_full(caplog):
     world, _ = with_topic(pace=Pace())
     node, fleet = world.nodes[1], [RequestContext("amqp", f"oidc:{n}", host=str(n)) for n in range(1000)]

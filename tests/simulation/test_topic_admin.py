@@ -80,6 +80,7 @@ def test_a_forwarded_request_succeeds_although_its_first_response_is_lost(operat
     assert is_done(asker.broker.catalogue.topics)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("operation", ["alter_topic", "add_partitions"])
 @pytest.mark.parametrize("comes_back", [True, False])
 def test_a_change_waits_briefly_for_a_node_that_lags(operation, comes_back):
@@ -98,6 +99,7 @@ def test_a_change_waits_briefly_for_a_node_that_lags(operation, comes_back):
     assert len(responses) == 1
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_forwarded_request_reports_refusals_and_unknown_outcomes():
     world, _ = with_topic()
     asker = others(world, controller(world))[0]

@@ -14,7 +14,7 @@ BOUNDS = {
 }
 
 
-@pytest.mark.sweep(quick=3)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("traffic", BOUNDS)
 def test_single_messages_cause_little_work_that_nobody_waits_for(traffic):
     found = costs(*TRAFFIC[traffic])

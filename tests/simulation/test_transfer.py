@@ -197,7 +197,7 @@ def move(world: World, target: int) -> pb.TransferLeadershipResponse:
     return answer(world, call(leader(world), "transfer_leadership", request), 20.0)
 
 
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("seed", range(4))
 def test_a_preferred_target_stays_through_a_new_metadata_leader_and_its_own_restart(seed: int) -> None:
     world = world_of(3, seed)
@@ -218,6 +218,7 @@ def test_a_preferred_target_stays_through_a_new_metadata_leader_and_its_own_rest
     assert group_of(world).settled
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_refused_target_is_not_preferred() -> None:
     world = world_of(3)
     settled(world)

@@ -53,6 +53,7 @@ def delete_offsets(world, group, topic):
     return at_coordinator(world, group, "delete_offsets", pb.DeleteOffsetsRequest(group=group, topic=topic)).error.code
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_group_that_has_moved_to_another_topic_can_give_up_the_old_one_while_it_runs():
     world, _ = with_topic()
     create_topic(world, "new", 1)
@@ -221,6 +222,7 @@ def test_deleting_records_stops_refuses_or_goes_on_as_its_caller_asks():
     assert reported(world, "topic t", Metric.UNREAD_HELD) == ([], 0)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_held_partition_costs_no_message_and_no_read_while_nothing_changes(monkeypatch):
     world, _ = with_topic(partitions=3)
     for partition in range(3):

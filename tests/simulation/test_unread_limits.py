@@ -107,6 +107,7 @@ def test_a_group_expires_without_a_backlog_if_it_is_throw_away_or_has_no_topic_o
     assert group_names(world) == left
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize(("is_set", "left"), [(False, {"dashboard"}), (True, set())])
 def test_a_group_that_has_never_committed_has_no_backlog_that_keeps_it(is_set, left, monkeypatch):
     world = scene(is_retention_set=is_set)
@@ -153,6 +154,7 @@ def test_on_a_filling_disk_soft_holds_give_way_and_then_only_the_held_topic_stop
     assert write_error(world).code == pb.OK
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_random_name_holds_firmly_while_it_runs_and_after_a_rolling_deployment():
     world = scene()
     old = SimMember(world, 1, RANDOM, ["t"], [])
@@ -168,6 +170,7 @@ def test_a_random_name_holds_firmly_while_it_runs_and_after_a_rolling_deployment
     assert (log_start(world), write_error(world).code) == (2, pb.STORAGE_FULL)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_restore_does_not_make_a_service_of_a_random_name():
     world = scene()
     for name, offset in (RANDOM, 0), ("billing", 1):
@@ -222,6 +225,7 @@ def test_a_running_group_that_never_commits_holds_softly(monkeypatch):
     assert log_start(world) == 2
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_soft_hold_that_grows_again_gives_way_before_it_has_filled_the_margin_of_a_peer(monkeypatch):
     set_margin(monkeypatch, 100_000)
     world = scene()
@@ -254,6 +258,7 @@ def test_a_few_bytes_neither_give_way_nor_stop_their_topic(monkeypatch):
     assert write_error(world, "large").code == pb.OK
 
 
+@pytest.mark.sweep(quick=0)
 def test_throw_away_readers_keep_a_tenth_of_a_disk_and_the_largest_hold_goes_first():
     world = scene()
     create_topic(world, "large", 1)
@@ -293,6 +298,7 @@ def test_a_new_leader_takes_no_write_before_it_has_counted():
     world.run_until(lambda: write_error(world).code == pb.OK, 2, "it takes no writes")
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("group", [RANDOM, "audit"])
 def test_a_group_that_holds_settled_jobs_behind_an_unsettled_one_gives_way_or_stops_the_queue(group, monkeypatch):
     monkeypatch.setattr("quorumlog.node.broker.cleanup.retention.LARGE_QUEUE_BYTES", 1000)
@@ -314,6 +320,7 @@ def test_a_group_that_holds_settled_jobs_behind_an_unsettled_one_gives_way_or_st
     assert (compacted.passes, write_error(world).code) == ((1, pb.OK) if group == RANDOM else (0, pb.STORAGE_FULL))
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_command_for_a_group_with_members_works_while_they_run(monkeypatch):
     monkeypatch.setattr("quorumlog.node.broker.readers.holds.LAG_BYTES_MAX", 0)
     monkeypatch.setattr("quorumlog.node.groups.commits.PreparedCommit.command", _only_from_outside)
@@ -348,6 +355,7 @@ def _only_from_outside(prepared, member_id, *rest, command=PreparedCommit.comman
     return None if member_id else command(prepared, member_id, *rest)
 
 
+@pytest.mark.sweep(quick=0)
 def test_at_the_limit_on_groups_throw_away_ones_make_room_and_then_the_longest_absent_without_a_backlog(caplog):
     def admit(name):
         request = pb.CommitOffsetsRequest(group=name, offsets=[{"partition": {"topic": "t"}, "offset": 0}])
@@ -381,6 +389,7 @@ def test_at_the_limit_on_groups_throw_away_ones_make_room_and_then_the_longest_a
     assert reported(world, "", Metric.RELEASED_RECORDS).total == 2
 
 
+@pytest.mark.sweep(quick=0)
 def test_at_the_limit_on_a_topics_queues_an_unused_consume_group_makes_room(monkeypatch):
     def leave(reader):
         reader.close()
@@ -422,6 +431,7 @@ def test_held_bytes_count_against_the_limit_of_the_readers_team_on_every_node():
     assert write_error(world, "billing.out").code == pb.OK
 
 
+@pytest.mark.sweep(quick=0)
 def test_settled_jobs_that_a_team_holds_of_its_own_queue_count_against_its_limit():
     world = with_queue(founded())
     set_quotas(world, pb.QuotaSettings(teams=[{"scope": "prefix", "name": "t", "limits": {"stored_bytes": 10**6}}]))

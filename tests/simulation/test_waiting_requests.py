@@ -38,6 +38,7 @@ def scene():
     return Scene()
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(
     "command",
     [
@@ -102,6 +103,7 @@ def test_a_transaction_is_judged_at_its_commit(scene):
     assert (scene.messages(), ann.next().reply_code) == (0, 403)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("user", ["ann", "bob"])
 def test_changes_that_a_cut_off_node_took_by_its_old_acls(scene, user):
     amqp, api = scene.amqp(user, scene.home), scene.home.api
@@ -174,6 +176,7 @@ def test_metadata_that_is_held_while_the_callers_password_changes(scene):
     assert (answer(world, held).error.code, list(held[0].topics)) == (pb.UNAUTHENTICATED, [])
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("user", ["ann", "bob"])
 def test_a_share_groups_reset_that_waits_for_a_position(scene, user, monkeypatch):
     world, held, results = scene.world, [], []
@@ -189,7 +192,7 @@ def test_a_share_groups_reset_that_waits_for_a_position(scene, user, monkeypatch
     assert (error and error.code, started) == ((None, True) if user == "bob" else (pb.NOT_AUTHORIZED, False))
 
 
-@pytest.mark.sweep(quick=4)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("how", [{}, {"to": "t"}, {"to": "t", "selection": {"offsets": [0]}}], ids=str)
 @pytest.mark.parametrize("user", ["ann", "bob"])
 def test_a_redrive_that_waits_for_its_target(scene, user, how):
@@ -221,6 +224,7 @@ def test_a_redrive_that_waits_for_its_target(scene, user, how):
     assert (results[0].failure.code, ready, left) == ((pb.OK, 1, 0) if user == "bob" else (pb.NOT_AUTHORIZED, 0, 1))
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("user", ["ann", "bob"])
 def test_a_purge_of_selected_messages_that_waits_for_the_workers_of_a_former_leader(scene, user):
     world = scene.world

@@ -141,6 +141,7 @@ def test_operators_are_told_whose_clock_is_wrong(seconds: int, told: str) -> Non
     assert not any(warnings(other) for other in others(world, node))
 
 
+@pytest.mark.sweep(quick=0)
 def test_of_two_clocks_that_differ_operators_are_told_of_both() -> None:
     world = founded()
     for node in world.nodes.values():
@@ -154,6 +155,7 @@ def test_of_two_clocks_that_differ_operators_are_told_of_both() -> None:
     assert told == {"its clock is 8 days ahead of the others", "its clock is 8 days behind the others"}
 
 
+@pytest.mark.sweep(quick=0)
 def test_operators_are_told_which_logs_end_in_the_future() -> None:
     world, _ = with_topic()
     set_clocks(world, 3 * DAY_SECONDS)
