@@ -1,17 +1,13 @@
 """This version opens the data, backups and set-up folders of each release. See record.py."""
 
-import sys
-import tempfile
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 
 import quorumlog
-from dev.docs.markdown import ROOT
 from quorumlog.cli.main import main
 from quorumlog.node.metadata.features import NEWEST, OLDEST_SERVED, data_format
-from quorumlog.node.setup.host import software
+from quorumlog.node.setup.plan import PORTS
 from quorumlog.node.storage.datadir.files import DataFolder
 from quorumlog.node.storage.datadir.identity import load_identity
 from tests.compat import sample_data
@@ -29,7 +25,8 @@ from tests.compat.nodes import (
 from tests.compat.release import PREVIOUS, RELEASES
 from tests.compat.sample_messaging import RequestId
 from tests.compat.sample_setup import CHOICES, manifest_in, nodes_in
-from tests.node.setup.machines import use_no_index
+from tests.harness.ports import free_dev_port
+from tests.node.setup.wheels import write_empty_wheel
 
 pytestmark = pytest.mark.processes
 
@@ -148,13 +145,12 @@ def test_a_request_id_of_the_release_is_recognized(cluster):
 @pytest.mark.slow
 @pytest.mark.parametrize("version", ["0.6", "0.7", "0.8"])
 def test_the_set_up_folder_keeps_its_authority_and_ids(version, tmp_path, monkeypatch):
-    use_no_index(monkeypatch)
+    monkeypatch.setitem(PORTS, "client", free_dev_port())  # `setup create` looks for the nodes there
     folder = unpack("setup", version, tmp_path)
     authority = (folder / "pki/authority/ca.crt").read_text()
     password = (folder / "admin-password").read_text()
-    software.gather([ROOT], wheels := Path(tempfile.mkdtemp(dir=tmp_path)), Path(sys.executable))
 
-    assert main(["setup", "create", str(folder), "127.0.6.5", "--from", str(wheels)]) == 0
+    assert main(["setup", "create", str(folder), "127.0.6.5", "--from", str(write_empty_wheel(tmp_path))]) == 0
 
     node_ids = {}
     for bundle in folder.glob("*.pyz"):

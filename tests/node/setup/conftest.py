@@ -10,7 +10,8 @@ from quorumlog.node.setup import plan
 from quorumlog.node.setup.host import software
 from quorumlog.node.setup.host.releases import Releases
 from tests.harness.ports import CLAIMS, free_ports
-from tests.node.setup.machines import FolderMachine, borrow_packages, create_environment, use_no_index
+from tests.node.setup.machines import FolderMachine, borrow_packages, create_environment, install_checkout, use_no_index
+from tests.node.setup.wheels import write_empty_wheel
 
 
 @pytest.fixture
@@ -35,6 +36,12 @@ def wheel(tmp_path_factory):
 
 
 @pytest.fixture
+def empty_wheel(tmp_path):
+    """For bundles whose software is never installed."""
+    return write_empty_wheel(tmp_path)
+
+
+@pytest.fixture
 def setup(tmp_path, monkeypatch):
     """Runs `quorumlog setup VERB prod ...`, and returns its exit code."""
     monkeypatch.chdir(tmp_path)
@@ -50,3 +57,9 @@ def machine(ports, tmp_path, monkeypatch):
     monkeypatch.setenv("PIP_NO_DEPS", "1")  # finding the borrowed packages is most of pip's work
     with ExitStack() as stack:
         yield lambda name: stack.enter_context(closing(FolderMachine(tmp_path / name)))
+
+
+@pytest.fixture
+def installed_machine(machine):
+    """Like `machine`, but the host has a release already. That saves most of the cost of its first bundle."""
+    return lambda name: install_checkout(machine(name))

@@ -3,15 +3,19 @@
 import importlib
 import os
 import re
+import shlex
 import subprocess
 import sys
 import sysconfig
 from pathlib import Path
 from unittest import mock
 
-from quorumlog.node.setup.host.machine import Machine, run
+import quorumlog
+from dev.docs.markdown import ROOT
+from quorumlog.node.setup.host.machine import Machine, link, run, write
 from quorumlog.node.setup.host.main import main
 from quorumlog.node.setup.host.releases import Releases
+from quorumlog.node.setup.host.software import PACKAGED_UNITS
 
 
 def use_no_index(monkeypatch):
@@ -35,6 +39,19 @@ def create_environment(folder, borrowed):
     """Make a virtual environment that also sees the packages in `borrowed`; see `borrow_packages`."""
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder], check=True)
     (next(folder.glob("lib/*/site-packages")) / "borrowed.pth").write_text(str(borrowed))
+
+
+def install_checkout(host):
+    """Give a host a release that runs the tests' own environment. Its bundles then need no pip, and no software."""
+    release = host.releases / "checkout"
+    site = release / "lib/python/site-packages"
+    (site / f"quorumlog-{quorumlog.__version__}.dist-info").mkdir(parents=True)
+    for units in release / "units", site / PACKAGED_UNITS:
+        link(units, ROOT / "deploy/systemd")
+    for name, options in ("python", ""), ("quorumlog", "-m quorumlog"):
+        write(release / "bin" / name, f'#!/bin/sh\nexec {shlex.quote(sys.executable)} {options} "$@"\n'.encode(), 0o755)
+    Releases(host).use(release)
+    return host
 
 
 class FolderMachine(Machine):

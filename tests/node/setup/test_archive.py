@@ -26,16 +26,16 @@ def test_keys_are_read_as_people_save_them(tmp_path):
 
 
 @pytest.mark.slow
-def test_bundles_bring_the_place_and_replace_the_keys(setup, machine, wheel):
+def test_bundles_bring_the_place_and_replace_the_keys(setup, installed_machine, empty_wheel):
     def write_keys(**more):
         # Nothing listens there, and a node must start without its store.
         variables = KEYS | {"AWS_ENDPOINT_URL": "https://127.0.0.1:1"} | more
         Path("keys.env").write_text("".join(f"{name}={value}\n" for name, value in variables.items()))
         return Path("keys.env").read_text()
 
-    host = machine("host1")
+    host = installed_machine("host1")
     first = write_keys(AWS_SESSION_TOKEN="first")
-    create = "create", "127.0.0.1", "--from", wheel
+    create = "create", "127.0.0.1", "--from", empty_wheel
     assert setup(*create, "--archive=s3://lake/prod") == setup(*create, "--archive-keys=keys.env") == 1
     assert setup(*create, "--archive=s3://lake/prod", "--archive-keys=keys.env") == 0
     assert host.run_installer("prod/127.0.0.1.pyz") == setup("finish") == 0

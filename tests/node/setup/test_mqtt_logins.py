@@ -23,10 +23,10 @@ def answer_to(*, user=None, password=None, certificate=None):
         return device.connack_reason
 
 
-def test_a_later_bundle_lets_devices_and_apps_share_the_port(setup, machine, wheel):
-    host = machine("host1")
+def test_a_later_bundle_lets_devices_and_apps_share_the_port(setup, installed_machine, empty_wheel):
+    host = installed_machine("host1")
     assert (
-        setup("create", "127.0.0.1", "--from", wheel)
+        setup("create", "127.0.0.1", "--from", empty_wheel)
         == host.run_installer("prod/127.0.0.1.pyz")
         == setup("finish")
         == 0
@@ -48,13 +48,15 @@ def test_a_later_bundle_lets_devices_and_apps_share_the_port(setup, machine, whe
     assert answer_to() == "Not authorized"
 
 
-def test_no_bundle_is_made_of_a_stored_file_that_nodes_would_refuse(setup, wheel, capsys):
-    assert setup("create", "127.0.0.1", "--from", wheel) == 0
+@pytest.mark.usefixtures("ports")
+def test_no_bundle_is_made_of_a_stored_file_that_nodes_would_refuse(setup, empty_wheel, capsys):
+    create = "create", "--from", empty_wheel
+    assert setup("create", "127.0.0.1", "--from", empty_wheel) == 0
     assert main(["cert", "first", "--client=d7"]) == main(["cert", "second", "--client=d7"]) == 0
     first, second = (Path(name, "authority/ca.crt").read_text() for name in ("first", "second"))
     plan = Path("prod/cluster.json")
     plan.write_text(json.dumps(json.loads(plan.read_text()) | {"mqtt_client_ca": first + second}))  # as 0.7 could
-    assert setup("create") == 1
+    assert setup(*create) == 1
     assert "--mqtt-client-ca" in capsys.readouterr().err
     Path("makers.crt").write_text(f"{first}# maker:\n{second}")
-    assert setup("create", "--mqtt-client-ca=makers.crt") == setup("create") == 0
+    assert setup(*create, "--mqtt-client-ca=makers.crt") == setup(*create) == 0

@@ -147,9 +147,9 @@ def test_a_folder_that_is_rebuilt_while_no_node_answers_gets_no_false_password(s
     assert not finish_warns_of_password()
 
 
-def test_finish_turns_permissions_on_after_an_init_by_hand(setup, machine, wheel):
-    assert main(["cert", "prod/pki"]) == setup("create", "127.0.0.1", "--from", wheel) == 0
-    assert machine("host").run_installer("prod/127.0.0.1.pyz") == 0
+def test_finish_turns_permissions_on_after_an_init_by_hand(setup, installed_machine, empty_wheel):
+    assert main(["cert", "prod/pki"]) == setup("create", "127.0.0.1", "--from", empty_wheel) == 0
+    assert installed_machine("host").run_installer("prod/127.0.0.1.pyz") == 0
     options = "-b", f"127.0.0.1:{PORTS['client']}", "--tls=prod/pki/client-admin"
     assert main(["cluster", "init", "--expect=1", *options]) == setup("finish") == 0
     assert main(["user", "list", "--user=admin", "--password-file=prod/admin-password", *options]) == 0
@@ -165,9 +165,11 @@ def test_finish_turns_permissions_on_after_an_init_by_hand(setup, machine, wheel
         assert not client.acls.enabled()
 
 
-def test_finish_locks_no_program_out_of_a_cluster_in_use_and_its_advice_works(setup, machine, wheel, capsys):
-    assert main(["cert", "prod/pki"]) == setup("create", "127.0.0.1", "--from", wheel) == 0
-    assert machine("host").run_installer("prod/127.0.0.1.pyz") == 0
+def test_finish_locks_no_program_out_of_a_cluster_in_use_and_its_advice_works(
+    setup, installed_machine, empty_wheel, capsys
+):
+    assert main(["cert", "prod/pki"]) == setup("create", "127.0.0.1", "--from", empty_wheel) == 0
+    assert installed_machine("host").run_installer("prod/127.0.0.1.pyz") == 0
     options = "-b", f"127.0.0.1:{PORTS['client']}", "--tls=prod/pki/client-admin"
     assert main(["cluster", "init", "--expect=1", *options]) == 0
     with administrator() as client:
@@ -186,9 +188,9 @@ def test_finish_locks_no_program_out_of_a_cluster_in_use_and_its_advice_works(se
     assert "warning" not in capsys.readouterr().err
 
 
-@pytest.mark.usefixtures("machine")
-def test_an_empty_password_file_is_named(setup, wheel, capsys):
-    assert setup("create", "127.0.0.1", "--passwords", "--from", wheel) == 0
+@pytest.mark.usefixtures("ports")
+def test_an_empty_password_file_is_named(setup, empty_wheel, capsys):
+    assert setup("create", "127.0.0.1", "--passwords", "--from", empty_wheel) == 0
     Path("prod/admin-password").write_text("")
     capsys.readouterr()
     assert setup("finish") == 1
@@ -236,10 +238,10 @@ def test_a_dependency_is_patched_and_a_lost_python_is_replaced(setup, machine, w
     assert_record_is_kept()
 
 
-def test_a_cluster_with_passwords_and_backups(setup, machine, wheel, tmp_path, capsys):
-    first = machine("host1")
-    second = machine("host2")
-    assert setup("create", "127.0.0.1", "--passwords", "--backup=/backups/prod", "--from", wheel) == 0
+def test_a_cluster_with_passwords_and_backups(setup, installed_machine, empty_wheel, tmp_path, capsys):
+    first = installed_machine("host1")
+    second = installed_machine("host2")
+    assert setup("create", "127.0.0.1", "--passwords", "--backup=/backups/prod", "--from", empty_wheel) == 0
     password = Path("prod/admin-password").read_text().strip()
     with zipfile.ZipFile("prod/127.0.0.1.pyz") as archive:
         assert password not in archive.read("bundle.json").decode()
@@ -267,10 +269,9 @@ def test_a_cluster_with_passwords_and_backups(setup, machine, wheel, tmp_path, c
     assert "--passwords" in capsys.readouterr().err
     shutil.copy("old/admin-password", "prod")
     # With the password it is rebuilt, and the backups move to a second host.
-    options = "--passwords", "--backup=/backups/prod", "--backup-host=127.0.0.2", "--from", wheel
+    options = "--passwords", "--backup=/backups/prod", "--backup-host=127.0.0.2", "--from", empty_wheel
     assert setup("create", "127.0.0.1", "127.0.0.2", *options) == 0
     assert first.run_installer("prod/127.0.0.1.pyz") == 0
-    copy_releases(source=first, target=second)
     assert second.run_installer("prod/127.0.0.2.pyz") == 0
     capsys.readouterr()
     assert setup("finish") == 0

@@ -22,3 +22,11 @@ def with_version(package, version, folder):
                 content = content.replace(old.encode(), new.encode())
             wheel.writestr(str(file).replace(old, new), content)
     return path
+
+
+def write_empty_wheel(folder):
+    """A wheel of quorumlog without code."""
+    path = folder / "quorumlog-1.0-py3-none-any.whl"
+    with zipfile.ZipFile(path, "w") as archive:
+        archive.writestr("quorumlog/__init__.py", "")
+    return path
