@@ -164,6 +164,7 @@ class Ledger:
                 hurry.wait(0.1)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_rolling_restart_and_a_stopped_member_repeat_nothing_and_keep_the_order(programs, cluster, tmp_path):
     keys = [f"account-{number}" for number in range(30)]
     backlog = 40
