@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from dev.docs.markdown import FENCE
+from tests.harness.forking import shell_function
 
 END_OF_BLOCK = "--- end of block ---"
 
@@ -47,7 +48,7 @@ def with_addresses(code, addresses):
     return re.sub(r"(?:localhost|127\.0\.0\.1):(\d+)", replace, code)
 
 
-def program(page, addresses):
+def program(page, addresses, shell_prefix):
     """One program for the whole page, whose tracebacks have the page's line numbers."""
     yield "from subprocess import check_call as _shell"
     for example in examples_in(page.read_text()):
@@ -55,17 +56,25 @@ def program(page, addresses):
         if example.language == "python":
             yield f"exec(compile({code!r}, {str(page)!r}, 'exec'))"
         else:
-            yield f"_shell(['bash', '-e', '-o', 'pipefail', '-c', {code!r}])"
+            yield f"_shell(['bash', '-e', '-o', 'pipefail', '-c', {shell_prefix + code!r}], close_fds=False)"
         yield f"print({END_OF_BLOCK!r})"
 
 
-def run_page(page, addresses, folder):
+def run_page(page, addresses, folder, *, forked=True):
+    """Unless `forked`, shell blocks run the `quorumlog` program that is installed beside `sys.executable`."""
+    shell_prefix, *inherited = shell_function() if forked else [""]
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("QUORUMLOG_", "OTEL_"))}
     environment["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     environment["QUORUMLOG_BOOTSTRAP"] = addresses[7070]
-    command = [sys.executable, "-u", "-c", "\n".join(program(page, addresses))]
+    command = [sys.executable, "-u", "-c", "\n".join(program(page, addresses, shell_prefix))]
     with subprocess.Popen(
-        command, cwd=folder, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, process_group=0
+        command,
+        cwd=folder,
+        env=environment,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        pass_fds=inherited,
+        process_group=0,
     ) as process:
         try:
             printed = process.communicate()[0].decode()

@@ -46,6 +46,7 @@ def test_the_examples_of_a_page_work(name, addresses, tmp_path):
     [
         ("```python test\n1 / 0\n```", "an example failed"),
         ("```sh test\nfalse | cat\ntrue\n```", "an example failed"),
+        ("```sh test\nquorumlog topic describe missing\n```", "an example failed"),
         ("```python test\nprint(1)\n```\n```text output\n2\n```", "page.md:1 printed"),
     ],
 )

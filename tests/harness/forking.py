@@ -4,6 +4,7 @@ import atexit
 import json
 import os
 import re
+import shlex
 import signal
 import socket
 import subprocess
@@ -42,6 +43,10 @@ def _imports(module, arguments):
     return ARCHIVE_IMPORTS if arguments[:1] == ["archive"] else COMMAND_IMPORTS
 
 
+def _read_at_start(env):
+    return frozenset((name, value) for name, value in env.items() if name.startswith(READ_AT_START))
+
+
 @cache
 def _server(imports, variables, _number):
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
@@ -60,6 +65,13 @@ def _server(imports, variables, _number):
     return ours
 
 
+def shell_function():
+    """Shell code after which `quorumlog` is forked, and a descriptor that the shell must inherit for that."""
+    descriptor = _server(COMMAND_IMPORTS, _read_at_start(QUIET_GRPC | dict(os.environ)), 0).fileno()
+    client = shlex.join([sys.executable, "-IS", str(Path(__file__).with_name("fork_client.py")), str(descriptor)])
+    return f'quorumlog() {{ {client} "$@"; }};', descriptor
+
+
 class ForkedProcess:
     """Like `subprocess.Popen`, without pipes. Children of the same `server` number share a hash seed."""
 
@@ -67,8 +79,7 @@ class ForkedProcess:
         self.args, self.returncode = [module, *map(str, arguments)], None
         umask = int(re.search(r"Umask:\s*(\d+)", Path("/proc/self/status").read_text())[1], 8)
         request = {"arguments": self.args, "environment": dict(env), "folder": os.getcwd(), "umask": umask}
-        variables = frozenset((name, value) for name, value in env.items() if name.startswith(READ_AT_START))
-        requests = _server(_imports(module, self.args[1:]), variables, server)
+        requests = _server(_imports(module, self.args[1:]), _read_at_start(env), server)
         self._replies, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with theirs, open(os.devnull) as no_input:
             descriptors = [stream.fileno() for stream in (stdin or no_input, stdout, stderr, theirs)]

@@ -201,7 +201,7 @@ def test_the_tutorial_needs_only_the_wheel(node, outside, monkeypatch):
     monkeypatch.delenv("PYTHONPATH", raising=False)
     monkeypatch.chdir(outside)
     with DevCluster(3) as cluster:
-        run_page(ROOT / "docs/start/tutorial.md", {7070: cluster.bootstrap}, cluster.folder)
+        run_page(ROOT / "docs/start/tutorial.md", {7070: cluster.bootstrap}, cluster.folder, forked=False)
 
 
 def test_one_produce_and_one_consume(plain: Path, bootstrap: str, outside: Path) -> None:
