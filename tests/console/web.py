@@ -5,8 +5,7 @@ import http.client
 import json
 import os
 import shutil
-import tempfile
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from hashlib import sha256
 
 import pytest
@@ -102,7 +101,7 @@ class Browser:
             except WebDriverException:  # the page is loading, or has replaced the element
                 return None
 
-        return until(attempt, what)
+        return until(attempt, what, pause=0.1)  # each attempt costs the browser milliseconds
 
 
 def _key_digest(certificate):
@@ -116,24 +115,29 @@ def chromium(*loopback_hosts, trusted=None):
 
     `trusted` is the file of a server certificate that it accepts.
     """
-    binary, driver = shutil.which("chromium") or shutil.which("chromium-browser"), shutil.which("chromedriver")
+    binary = shutil.which("chromium-headless-shell")  # the same engine, without the cost of a window's own interface
+    driver = shutil.which("chromedriver")
     if not (binary and driver):
-        reason = "chromium and chromedriver are not on PATH; on Debian: apt install chromium chromium-driver"
+        reason = "no headless Chromium on PATH; on Debian: apt install chromium-headless-shell chromium-driver"
         (pytest.fail if os.environ.get("REQUIRE_BROWSER") else pytest.skip)(reason)
     from selenium import webdriver
+    from selenium.common import WebDriverException
 
     options = webdriver.ChromeOptions()
     options.binary_location = binary
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as profile:
-        for flag in (
-            *("--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-sync"),
-            *("--disable-background-networking", "--disable-component-update", "--no-proxy-server"),
-            "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"
-            + "".join(f", EXCLUDE {one}" for one in loopback_hosts),
-            *("--disable-dev-shm-usage", "--window-size=1280,900", f"--user-data-dir={profile}"),
-            *([f"--ignore-certificate-errors-spki-list={_key_digest(trusted)}"] if trusted else []),
-            *(["--no-sandbox"] if os.geteuid() == 0 else []),
-        ):
-            options.add_argument(flag)
-        with webdriver.Chrome(options, webdriver.ChromeService(driver)) as session:
+    for flag in (
+        *("--disable-gpu", "--disable-quic", "--disable-background-networking", "--no-proxy-server"),
+        "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"
+        + "".join(f", EXCLUDE {host}" for host in loopback_hosts),
+        *("--disable-dev-shm-usage", "--window-size=1280,900"),
+        *([f"--ignore-certificate-errors-spki-list={_key_digest(trusted)}"] if trusted else []),
+        *(["--no-sandbox"] if os.geteuid() == 0 else []),
+    ):
+        options.add_argument(flag)
+    with webdriver.Chrome(options, webdriver.ChromeService(driver)) as session:
+        try:
             yield Browser(session)
+        finally:
+            # The driver would only kill Debian's start script, and leave the browser running.
+            with suppress(WebDriverException):  # it may close before it answers
+                session.execute_cdp_cmd("Browser.close", {})
