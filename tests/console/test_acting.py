@@ -13,7 +13,7 @@ from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.queueing.queue_calls import list_queues
 from quorumlog.proto import client_pb2 as pb
 from tests.harness.cluster import Cluster
-from tests.harness.programs import Program
+from tests.harness.programs import InProcessProgram, Program
 from tests.harness.waiting import until
 from tests.node.mqtt.clients import Device
 
@@ -25,7 +25,7 @@ ESCAPE = "\ue00c"
 
 @pytest.fixture(scope="module")
 def cluster():
-    with Cluster(3) as cluster:
+    with Cluster(1) as cluster:
         yield cluster
 
 
@@ -47,25 +47,7 @@ def save(browser):
     browser.click("dialog[open] .primary")
 
 
-def test_a_moved_leader_becomes_the_preferred_one(cluster, browser, visit, client):
-    first, second, third = client.topics.create("led", replicas=3).partitions[0].replicas
-
-    def partition():
-        return client.topics.describe("led").partitions[0]
-
-    until(lambda: partition().leader == first, "the preferred replica leads")
-    visit("/topics/led/partitions")
-    browser.click(f"button[name=to][value='{second}']")
-    browser.find("#consequence", f"Node {second} stays")
-    assert partition().replicas[0] == first
-    browser.confirm("leads now")
-    assert partition().replicas == (second, first, third)
-    Program(cluster.bootstrap).run("cluster", "transfer", "led", 0, "--to", third)
-    assert partition().replicas == (third, second, first)
-    assert not client.cluster.transfer("led", 0, first, temporary=True)
-    assert partition().replicas[0] == third
-
-
+@pytest.mark.sweep(quick=0)
 def test_settings_without_effect_are_marked(cluster, browser, visit, client, http, tmp_path):
     run = Program(cluster.bootstrap).run
     client.amqp.declare_queue("plain")
@@ -189,7 +171,7 @@ def test_a_deny_is_named_does_not_stay_ticked_and_its_undo_restores_only_it(clus
     (warning,) = http("DELETE /api/users/ann")["warnings"]
     client.users.create("ann", "secret")
     for command in warning.partition("undo: ")[2].split(" && "):
-        Program(cluster.bootstrap).run(*shlex.split(command)[1:])
+        InProcessProgram(cluster.bootstrap).run(*shlex.split(command)[1:])
     assert client.acls.list() == denies
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from tests.console.web import HTML, Http, console_address
 from tests.harness.cluster import Cluster
-from tests.harness.programs import runs
+from tests.harness.programs import InProcessProgram, runs
 from tests.harness.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
@@ -262,14 +262,28 @@ def test_schedules_and_queue_details(client, http):
     assert client.schedules.list("reports") == []
 
 
-def test_transfer_leadership_and_drain_a_node(browser, visit, client, http):
-    client.topics.create("led")
+def test_a_moved_leader_becomes_the_preferred_one(cluster, browser, visit, client, http):
+    first, second, third = client.topics.create("led", replicas=3).partitions[0].replicas
+
+    def partition():
+        return client.topics.describe("led").partitions[0]
+
+    until(lambda: partition().leader == first, "the preferred replica leads")
+    term = partition().leader_epoch
     visit("/topics/led/partitions")
-    before = client.topics.describe("led").partitions[0].leader_epoch
-    browser.click("button[name=to]")
-    browser.click("#confirm .primary")
-    browser.find("#toast", "leads now")
-    until(lambda: http("GET /api/cluster?q=led")["partitions"]["items"][0]["term"] > before, "the term grows")
+    browser.click(f"button[name=to][value='{second}']")
+    browser.find("#consequence", f"Node {second} stays")
+    assert partition().replicas[0] == first
+    browser.confirm("leads now")
+    assert partition().replicas == (second, first, third)
+    until(lambda: http("GET /api/cluster?q=led")["partitions"]["items"][0]["term"] > term, "the term grows")
+    InProcessProgram(cluster.bootstrap).run("cluster", "transfer", "led", 0, "--to", third)
+    assert partition().replicas == (third, second, first)
+    assert not client.cluster.transfer("led", 0, first, temporary=True)
+    assert partition().replicas[0] == third
+
+
+def test_drain_a_node(browser, visit, client, http):
     visit("/cluster")
     browser.click("[data-api*='nodes/4'] button")
     browser.find("#preview td", "__groups")

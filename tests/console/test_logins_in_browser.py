@@ -130,6 +130,7 @@ def teams(site):
         site.admin.groups.reset(f"{team}.billing", f"{team}.orders", to="earliest")
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.usefixtures("teams")
 def test_a_teams_user_sees_what_it_may_use(site, browser):
     log_in(browser, site.url, "shop")
@@ -168,6 +169,7 @@ def test_a_reader_is_offered_no_change_that_an_owner_is(site, browser):
             assert offered(browser) & labels == (labels if user == "shop" else set()), (user, page)
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.usefixtures("teams")
 def test_a_teams_user_causes_no_false_finding_or_refusal(site, browser, pki):
     assert follow_all_links(site, pki, "shop") >= {"/users", "/schedules", "/queues/shared.jobs"}
@@ -242,6 +244,7 @@ def sign_on_site(pki):
             yield site
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("strips", [False, True])
 def test_the_console_works_below_a_proxys_path(sign_on_site, browser, strips):
     site = sign_on_site

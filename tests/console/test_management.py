@@ -47,6 +47,7 @@ def passes(http, check):
     return {(200, "ok"): True, (503, "failed"): False}[http.status, verdict]
 
 
+@pytest.mark.sweep(quick=0)
 def test_flower_shows_queue_lengths(cluster, http):
     http("PUT /api/queues/%2F/celery", DURABLE, 201)
     assert all(publish(http, "%2F/amq.default", "celery") for _ in range(3))

@@ -40,13 +40,14 @@ def read_on(browser, button, selector, text):
     until(lambda: text in "".join(browser.texts(selector)) or browser.driver.execute_script(press, button), text, 0.1)
 
 
-def test_retry_only_those_30_of_5000(browser, visit, client):
+def test_retry_only_those_30_of_1500(browser, visit, client):
+    """That is more than the console reads with one call."""
     client.queues.create("invoices")
-    wanted, broken = range(10_007, 15_000, 167), [10_001, 10_002]
-    orders = [{"id": one, "customer": "ada" if one in wanted else "bob"} for one in range(10_000, 15_000)]
+    wanted, broken = range(10_007, 11_500, 50), [10_001, 10_002]
+    orders = [{"id": one, "customer": "ada" if one in wanted else "bob"} for one in range(10_000, 11_500)]
     kill(client, "invoices", orders, lambda one: HTML if one["id"] in broken else f"503 for order {one['id']}\ntrace")
     visit("/queues/invoices?tab=dead")
-    read_on(browser, "#groups .pager button", "#groups tr", "4,998503 for order #")
+    read_on(browser, "#groups .pager button", "#groups tr", "1,498503 for order #")
     browser.fill("#search", field="customer=ada\n")
     read_on(browser, "#more", "#progress", "30 shown")
     browser.submit("Redrive dead letters")
@@ -63,7 +64,7 @@ def test_retry_only_those_30_of_5000(browser, visit, client):
     browser.click("#groups tr:nth-child(2) button", "Retry")
     browser.confirm("redriven: 2")
     assert ids(client, "invoices") == [*broken, *wanted]
-    assert client.queues.describe("invoices").dead == 4968
+    assert client.queues.describe("invoices").dead == 1468
 
 
 def test_one_search_shows_a_message_in_every_state(browser, visit, client, http):

@@ -39,6 +39,7 @@ def cli(cluster):
     return lambda *words: json.loads(Program(cluster.bootstrap).run(*words, "--output", "json").stdout)
 
 
+@pytest.mark.sweep(quick=0)
 def test_end_mqtt_sessions_and_clear_retained_messages(cluster, client, browser, visit):
     for name in HTML, "page-1", "page-2":
         with Device(name, clean_session=False).open(cluster.mqtt_addresses[0]) as device:
@@ -177,6 +178,7 @@ def test_a_page_of_long_names_stays_small(channel, http):
     assert len(http(f"GET /exchanges{http.headers['Location']}")) < 300_000
 
 
+@pytest.mark.sweep(quick=0)
 def test_edit_a_queue_and_take_single_dead_letters(browser, visit, client, http, cli):
     visit("/queues")
     browser.submit("Create queue", name="mail", max_length="9", max_running="0")

@@ -106,6 +106,7 @@ def protobuf(schemas, folder):
     return ProtobufSerializer(order, schemas, BY_TOPIC), lambda fields: order(**fields, **rest)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("kind", [avro, json_schema, protobuf])
 def test_each_format_is_read_everywhere(kind, registry, client, cluster, http, run, tmp_path, capsys):
     topic, option = kind.__name__, f"--schema-registry {registry.url}"

@@ -40,6 +40,7 @@ def killed(cluster, *node_ids):
             cluster.until_ready()
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_first_overview_has_the_findings_that_take_two_samples(browser, visit, client, http, cluster):
     client.topics.create("stuck")
     with client.producer() as producer:

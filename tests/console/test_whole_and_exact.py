@@ -3,8 +3,6 @@
 import json
 import os
 import socket
-import subprocess
-import sys
 import unicodedata
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection, IncompleteRead
@@ -14,8 +12,9 @@ import pytest
 
 import quorumlog
 from quorumlog.common.findings.archives import GROUP_PREFIX
-from quorumlog.console.search import RECORDS_MAX
+from quorumlog.console.search import BYTES_MAX, RECORDS_MAX
 from tests.harness.cluster import Cluster
+from tests.harness.programs import InProcessProgram
 from tests.harness.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
@@ -48,23 +47,29 @@ def download(browser, folder, name):
     return [json.loads(line)["value"] for line in lines]
 
 
-def test_a_search_goes_on_past_a_request_and_its_download_has_every_match(browser, visit, client, tmp_path):
-    client.queues.create("hay")
+@pytest.mark.sweep(quick=1)
+@pytest.mark.parametrize(
+    ("count", "size"), [(BYTES_MAX // 500_000 + 20, 500_000), (RECORDS_MAX + 5000, 1)], ids=["bytes", "records"]
+)
+def test_a_search_goes_on_past_a_request_and_its_download_has_every_match(
+    browser, visit, client, tmp_path, name, count, size
+):
+    client.queues.create(name)
     matches = [f"match {number}" for number in range(1207)]
-    send(client, "hay", ["oldest needle", *matches, *["x"] * (RECORDS_MAX + 5000), "newest pin"])
-    for page, wanted in ("/topics/hay?text=needle", "oldest needle"), ("/queues/hay?text=pin", "newest pin"):
+    send(client, name, ["oldest needle", *matches, *["x" * size] * count, "newest pin"])
+    for page, wanted in (f"/topics/{name}?text=needle", "oldest needle"), (f"/queues/{name}?text=pin", "newest pin"):
         visit(page)
 
         def is_found(wanted=wanted):
             assert not browser.driver.execute_script("return document.querySelector('#no-records').checkVisibility()")
             return wanted in "".join(browser.texts("#rows"))
 
-        until(is_found, "the search has got there", 0.05)
+        until(is_found, "the search has got there", 0.1)
     for section in "topics", "queues":
-        visit(f"/{section}/hay?text=match&from=start")
+        visit(f"/{section}/{name}?text=match&from=start")
         browser.find("#progress", "more may match")
         (folder := tmp_path / section).mkdir()
-        assert download(browser, folder, "hay") == matches
+        assert download(browser, folder, name) == matches
 
 
 def test_a_download_ends_where_the_topic_did_and_breaks_if_it_cannot(client, http):
@@ -101,8 +106,9 @@ def test_queues_that_share_dead_letters_count_their_own(browser, visit, client, 
 
     expected = {"bills": (0, 3), "mails": (0, 1), "failed": (4, 0)}
     until(lambda: counts() == expected, "all are dead")
-    assert run_json(cluster, "queue", "describe", "mails")["dead"] == 1
-    assert {one["name"]: one["dead"] for one in run_json(cluster, "queue", "list")}["bills"] == 3
+    program = InProcessProgram(cluster.bootstrap)
+    assert program.json("queue", "describe", "mails")["dead"] == 1
+    assert {one["name"]: one["dead"] for one in program.json("queue", "list")}["bills"] == 3
     visit("/queues/mails?tab=dead")
     browser.find(".stat", "Dead1")
     browser.fill("#search", error_text="timeOUT\n")
@@ -128,11 +134,7 @@ def test_a_download_tells_of_unreadable_values_after_its_first_page(client, http
     assert (len(records), last["error"]["code"]) == (1501, "INCOMPLETE")
 
 
-def run_json(cluster, *words):
-    command = [sys.executable, "-m", "quorumlog", *words, "-b", cluster.bootstrap, "--output", "json"]
-    return json.loads(subprocess.run(command, capture_output=True, check=True, timeout=60).stdout)
-
-
+@pytest.mark.sweep(quick=0)
 def test_a_deleted_exchange_and_an_archivers_group_are_shown_as_such(browser, visit, client):
     client.amqp.declare_exchange("graveyard", "fanout")
     client.amqp.declare_queue("mortal", arguments={"x-dead-letter-exchange": "graveyard"})
@@ -150,6 +152,7 @@ def test_a_deleted_exchange_and_an_archivers_group_are_shown_as_such(browser, vi
     browser.find("tr .badge", "archiver")
 
 
+@pytest.mark.sweep(quick=0)
 def test_forms_take_the_names_of_amqp_queues_and_schedules_show_their_zone(browser, visit, client):
     name = "night jobs: é "
     client.amqp.declare_queue(name)
@@ -199,6 +202,7 @@ def test_connections_are_found_by_host_and_process(browser, visit, cluster):
             browser.find("tr", "needle")
 
 
+@pytest.mark.sweep(quick=0)
 def test_errors_keep_the_page_and_use_its_words(browser, visit):
     visit("/mqtt/sessions")
     browser.fill("#search", offline_for="a_while\n")
