@@ -16,6 +16,25 @@ DEV_PORTS = {"client_address": 7070, "kafka_address": 9092, "amqp_address": 5672
 DEV_PORTS |= {"management_address": 15672, "mqtt_address": 1883, "schema_registry_address": 8081}
 # The tutorial kills a node, so tests/packaging runs it on a cluster of its own.
 PAGES = [name for name in files("*.md", ":!docs/start/tutorial.md") if examples_in((ROOT / name).read_text())]
+# CI runs the first page of each interface, and `make test-long` runs all.
+PAGES_IN_CI = {
+    "docs/applications/fastapi.md",
+    "docs/clients/command-line.md",
+    "docs/clients/console.md",
+    "docs/clients/grpc.md",
+    "docs/clients/mqtt.md",
+    "docs/kafka/kafka.md",
+    "docs/messaging/queues.md",
+    "docs/python/python-client.md",
+    "docs/rabbitmq/amqp.md",
+    "docs/start/concepts.md",
+}
+
+
+def marks_of(page):
+    if page == "README.md":
+        return pytest.mark.main_path
+    return () if page in PAGES_IN_CI else pytest.mark.sweep(quick=0)
 
 
 @pytest.fixture(scope="module")
@@ -29,9 +48,7 @@ def addresses(cluster):
     }
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=pytest.mark.main_path) if name == "README.md" else name for name in PAGES]
-)
+@pytest.mark.parametrize("name", [pytest.param(name, marks=marks_of(name)) for name in PAGES])
 def test_the_examples_of_a_page_work(name, addresses, tmp_path):
     with quorumlog.connect(addresses[7070]) as client:
         for topic in client.topics.list():

@@ -39,6 +39,7 @@ async def ship(record):
 """
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_service_outlasts_a_failing_handler_and_a_dead_node_and_stops_in_order(cluster, tmp_path):
     def start(*words, **options):
         environment = os.environ | {"QUORUMLOG_BOOTSTRAP": cluster.bootstrap}
