@@ -80,6 +80,7 @@ def test_a_group_drops_messages_only_if_that_is_asked_for(limit):
     change_queue(world, pb.AlterQueueRequest(name=QUEUE, policy=pb.QueuePolicy(lease_ms=5000), fields=["lease_ms"]))
 
 
+@pytest.mark.sweep(quick=0)
 def test_acks_share_requests_to_the_leaders_but_none_waits_long(monkeypatch):
     world = with_topic(partitions=3)
     requests = calls_of(monkeypatch, ServedConsumer, "on_request")
@@ -118,6 +119,7 @@ def test_only_a_broken_or_hung_stream_costs_its_deliveries_an_attempt():
     assert sorted(one.attempt for one in Reader(world, world.nodes[1]).wait(2, seconds=4)) == [2, 3]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("handler_seconds", [0.002, 0.3])
 def test_a_small_window_gives_each_partition_its_turn(handler_seconds):
     world = with_topic(partitions=4)

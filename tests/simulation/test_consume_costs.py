@@ -45,6 +45,7 @@ def test_partitions_with_a_backlog_take_turns_with_large_deliveries(monkeypatch)
     assert {one.partition for one in received[:150]} == set(range(6))
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(
     ("policy", "first_request", "grows"),
     [

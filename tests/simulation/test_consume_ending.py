@@ -32,6 +32,7 @@ class Writer(Reader):
             super().handle(delivery)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.main_path
 @pytest.mark.parametrize("lists", [False, True])
 def test_a_rolling_restart_repeats_nothing_and_keeps_the_order_of_each_key(lists):
@@ -123,6 +124,7 @@ def test_only_a_silent_stream_that_uses_the_lease_loses_its_messages():
     assert not busy.stream.ended
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("lists", [False, True])
 def test_a_message_that_crashes_its_handler_blocks_only_its_key(lists):
     world = with_topic(partitions=3)
@@ -162,6 +164,7 @@ def test_after_two_broken_streams_suspects_wait_and_come_one_at_a_time():
     reader.wait(11, seconds=0.5)  # with no suspects left, the five come together
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_client_that_acks_in_batches_is_held_up_by_suspects_only_for_the_lease():
     world = with_topic()
     store(world, *numbered(4))
@@ -173,6 +176,7 @@ def test_a_client_that_acks_in_batches_is_held_up_by_suspects_only_for_the_lease
     Reader(world, world.nodes[3]).wait(4, seconds=6)
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_death_of_a_node_makes_no_suspects():
     world = with_topic()
     store(world, *numbered(4))

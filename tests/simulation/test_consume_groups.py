@@ -142,6 +142,7 @@ def test_a_temporary_group_waits_for_a_broken_stream_and_a_lasting_one_stays(mon
     assert [one.group for one in catalogue.queues.values()] == ["lasting"]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("cause", ["limit", "deleted topic"])
 def test_a_temporary_group_without_a_queue_ends_too(monkeypatch, cause):
     monkeypatch.setattr(temporary_groups, "REOPEN_SECONDS", 2)
@@ -157,6 +158,7 @@ def test_a_temporary_group_without_a_queue_ends_too(monkeypatch, cause):
     assert describe(world).error.code == pb.UNKNOWN_GROUP
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_stream_that_expects_a_lasting_group_cannot_join_a_temporary_one(monkeypatch):
     monkeypatch.setattr(temporary_groups, "REOPEN_SECONDS", 4)
     world = with_topic()

@@ -221,6 +221,7 @@ def test_a_packet_id_that_was_stored_without_a_checksum_marks_a_repeat(fleet):
     assert reader.take_payloads() == [b"first"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_subscribing_for_ever_without_reading_ends_the_connection(fleet):
     client = fleet.client(0).connect()
     client.writable = False

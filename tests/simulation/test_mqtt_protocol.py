@@ -174,6 +174,7 @@ def test_mqtt_3_1_connects_with_the_flags_that_it_allows(fleet):
         assert connect_as(fleet, protocol, level).connack == UNSUPPORTED_VERSION
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("level", [V311 | BRIDGE, V5], ids=["bridge", "no-local"])
 def test_a_bridge_does_not_get_its_own_will_back(fleet, level):
     def connect_site():
@@ -264,6 +265,7 @@ def test_a_client_that_may_use_no_topic_is_shut_out_and_stores_no_session(fleet,
     assert set(fleet.replica.machine.mqtt.by_key) == {b"d1\0first", b"d2\0healthy"}
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_refused_filter_names_the_narrower_one_and_no_wider_right(fleet):
     permit(fleet, Acl("*", "read", "mqtt-topic", "devices/{user}/#"))
     client = fleet.client(0, user="d1").connect()
