@@ -19,12 +19,15 @@ from tests.docs.examples import run_page
 
 ROOT = Path(__file__).resolve().parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+STALE = "build/lib/quorumlog/stale.py"
+# Without the last, Python compiles and keeps only those modules that the tests use.
+HIDDEN_VARIABLES = ("PYTHONPATH", "VIRTUAL_ENV", "PYTHONDONTWRITEBYTECODE")
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(400)]  # environments are made from nothing
 
 
 def run(*command: object, folder: Path, stdin: str = "", check: bool = True) -> subprocess.CompletedProcess[str]:
-    environment = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "VIRTUAL_ENV")}
+    environment = {name: value for name, value in os.environ.items() if name not in HIDDEN_VARIABLES}
     done = subprocess.run(
         [str(part) for part in command],
         cwd=folder,
@@ -47,8 +50,17 @@ def outside(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return build_wheel(tmp_path_factory.mktemp("source"), "QUORUMLOG_COMPILE=", "CC=false")
+def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Where the wheel is built. The build of another release has left a file there."""
+    folder = tmp_path_factory.mktemp("source")
+    (folder / STALE).parent.mkdir(parents=True)
+    (folder / STALE).touch()
+    return folder
+
+
+@pytest.fixture(scope="module")
+def wheel(source: Path) -> Path:
+    return build_wheel(source, "QUORUMLOG_COMPILE=", "CC=false")
 
 
 def build_wheel(folder: Path, *variables: str) -> Path:
@@ -69,14 +81,14 @@ def environment(folder: Path, *requirements: object) -> Path:
     run(sys.executable, "-m", "venv", "--without-pip", folder, folder=folder.parent)
     programs = folder / "bin"
     pip = (sys.executable, "-m", "pip", "--python", programs / "python")
-    run(*pip, "install", "--quiet", *requirements, folder=folder.parent)
+    run(*pip, "install", "--quiet", "--no-compile", *requirements, folder=folder.parent)
     return programs
 
 
 @pytest.fixture(scope="module")
 def plain(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The client without extras."""
-    return environment(tmp_path_factory.mktemp("plain") / "env", "--no-compile", str(wheel))
+    return environment(tmp_path_factory.mktemp("plain") / "env", wheel)
 
 
 @pytest.fixture(scope="module")
@@ -85,9 +97,10 @@ def node(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return environment(tmp_path_factory.mktemp("node") / "env", f"{wheel}[node]")
 
 
-@pytest.fixture
-def bootstrap(node: Path, outside: Path, tmp_path: Path) -> Iterator[str]:
+@pytest.fixture(scope="module")
+def bootstrap(node: Path, outside: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The address of a running cluster of one node."""
+    tmp_path = tmp_path_factory.mktemp("dev")
     with (tmp_path / "stderr").open("w") as stderr:
         dev = subprocess.Popen(
             [node / "quorumlog", "dev", "--nodes", "1", "--port", "0", "--data", tmp_path / "data"],
@@ -129,6 +142,12 @@ def test_the_wheel_holds_the_package_and_nothing_beside_it(wheel: Path) -> None:
     assert not [name for name in names if "/test_" in name or "tests/" in name]
 
 
+def test_a_build_neither_packs_nor_leaves_files_of_another_release(source: Path, wheel: Path) -> None:
+    assert "quorumlog/stale.py" not in zipfile.ZipFile(wheel).namelist()
+    assert list(source.glob("build/**/*.py")) == [source / STALE]
+
+
+@pytest.mark.sweep(quick=0)
 def test_the_compiled_codec_passes_the_tests_of_its_source(tmp_path: Path) -> None:
     shutil.unpack_archive(build_wheel(tmp_path / "source", "QUORUMLOG_COMPILE=1"), tmp_path / "site", "zip")
     program = """
@@ -174,6 +193,7 @@ def test_a_verb_whose_extra_is_missing_says_what_to_install(plain: Path, outside
     assert (done.returncode, done.stderr.splitlines()[0]) == (2, "quorumlog: top needs: pip install '.[top]'")
 
 
+@pytest.mark.sweep(quick=0)
 def test_type_checkers_see_the_types(plain: Path, outside: Path) -> None:
     program = outside / "typed.py"
     program.write_text(
@@ -198,7 +218,8 @@ def test_type_checkers_see_the_types(plain: Path, outside: Path) -> None:
 
 def test_the_tutorial_needs_only_the_wheel(node, outside, monkeypatch):
     monkeypatch.setattr(sys, "executable", str(node / "python"))
-    monkeypatch.delenv("PYTHONPATH", raising=False)
+    for name in HIDDEN_VARIABLES:
+        monkeypatch.delenv(name, raising=False)
     monkeypatch.chdir(outside)
     with DevCluster(3) as cluster:
         run_page(ROOT / "docs/start/tutorial.md", {7070: cluster.bootstrap}, cluster.folder, forked=False)
@@ -231,10 +252,3 @@ def test_the_command_line_produces_and_consumes(plain: Path, bootstrap: str, out
         folder=outside,
     )
     assert done.stdout.splitlines() == ["a 1 0 0", "b 2 0 1"]
-
-
-def test_a_build_neither_packs_nor_leaves_files_of_another_release(tmp_path: Path) -> None:
-    (stale := tmp_path / "build/lib/quorumlog/stale.py").parent.mkdir(parents=True)
-    stale.touch()
-    assert "quorumlog/stale.py" not in zipfile.ZipFile(build_wheel(tmp_path, "QUORUMLOG_COMPILE=")).namelist()
-    assert list(tmp_path.glob("build/**/*.py")) == [stale]
