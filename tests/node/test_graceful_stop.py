@@ -13,6 +13,7 @@ PARTITIONS = 6
 SOME = 50
 
 
+@pytest.mark.sweep(quick=0)
 def test_stopping_node_hands_over_and_producing_goes_on(shared: Cluster) -> None:
     shared.create_topic("rolling", PARTITIONS)
     with Stream(shared, "rolling", PARTITIONS) as stream:

@@ -264,6 +264,7 @@ def at_its_address(node: NodeServer) -> NodeConfig:
     return replace(node.config, client_address=node.identify().client_address)
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.slow
 def test_a_node_that_is_long_at_its_database_says_so_and_is_not_given_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -87,7 +87,7 @@ def most_that_can_stay(members: list[str], counts: dict[bytes, int], current: As
 
 
 @pytest.mark.slow
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("seeds", [range(300), range(300, 1500)])
 def test_no_even_assignment_moves_fewer_partitions(seeds: range) -> None:
     for seed in seeds:

@@ -12,7 +12,7 @@ from tests.node.queues.rig import Attached, Log
 
 
 @pytest.mark.slow
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("alters_tags", [False, True])
 @pytest.mark.parametrize("seeds", [range(15), range(15, 30)])
 def test_every_message_is_delivered_once_or_counted_as_missed(seeds, alters_tags, monkeypatch):
@@ -138,6 +138,8 @@ def test_new_tags_begin_after_the_last_message_that_was_handed_out():
     assert queue.log.state.totals["skipped"] == 1
 
 
+@pytest.mark.slow
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("kind", [{}, {"max_priority": 2}, {"ordered_by_key": True, "follows_retention": True}])
 def test_every_message_of_a_removed_tag_is_delivered_or_counted_as_skipped(kind):
     def work(count):

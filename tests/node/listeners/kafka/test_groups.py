@@ -98,6 +98,7 @@ def test_only_the_partitions_that_move_are_revoked(group, protocol, kind):
     assert (before, group.received()[2:]) == ([0, 1, 2, 3], [4, 5, 6, 7])
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("protocol", ["eager", "consumer"])
 def test_a_static_member_restarts_without_a_rebalance(group, protocol):
     first = group.join(protocol, group_instance_id="a")
@@ -111,6 +112,7 @@ def test_a_static_member_restarts_without_a_rebalance(group, protocol):
     assert (again.owned, second.revoked) == before
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("library", ["librdkafka", "aiokafka"])
 def test_a_consumer_finds_its_offset_although_the_coordinator_has_just_moved(cluster, group, library):
     cluster.send(group.topic, [b"done", b"next"])
@@ -186,6 +188,7 @@ def test_a_request_for_many_groups_answers_each(cluster):
     assert {one["error_code"] for one in fetched} <= {0, ck.KafkaError.NOT_COORDINATOR}
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_command_line_shows_a_classic_group(cluster, group):
     cluster.native.groups.reset(group.name, group.topic, to={0: 0})
     member = group.join("eager", client_id="the-member")

@@ -136,6 +136,7 @@ def test_tls_needs_a_client_certificate_and_follows_renewals(make_nodes, tmp_pat
         assert value in fetch(wire, "orders")["records"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_second_listener_and_the_limits(make_nodes):
     (port,) = free_ports(1)
     second = {"kafka_external_address": f"127.0.0.1:{port}", "kafka_external_advertised": "outside.example:19092"}
@@ -259,6 +260,7 @@ def extreme(rng, kind, fields=()):
     return rng.choice(choices[kind])
 
 
+@pytest.mark.sweep(quick=0)
 def test_extreme_values_in_any_api_cause_no_internal_error(make_nodes):
     node, rng = make_nodes(1).up().node(1), random.Random(1)
     for api in APIS.values():

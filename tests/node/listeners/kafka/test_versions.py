@@ -51,6 +51,7 @@ def test_tools_can_read_the_release(cluster):
     assert call(cluster, 1, "DescribeDelegationToken", 3)["error_code"] == Code.DELEGATION_TOKEN_AUTH_DISABLED
 
 
+@pytest.mark.sweep(quick=4)
 @pytest.mark.slow
 @pytest.mark.parametrize("release", RELEASES, ids=str)
 def test_kafka_python_pinned_to_each_release(cluster, release):

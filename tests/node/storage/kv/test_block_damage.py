@@ -154,7 +154,7 @@ def check(opened: Opened, where: str) -> str:
     return "+".join(sorted(outcomes))
 
 
-@pytest.mark.sweep(quick=12)
+@pytest.mark.sweep(quick=9)
 @pytest.mark.parametrize("damage", [flip, zero, cut])
 @pytest.mark.parametrize(
     ("name", "pattern"),
