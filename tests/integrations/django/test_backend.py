@@ -165,14 +165,12 @@ def test_a_result_that_mysql_refuses_fails_only_its_task(tasks):
     assert loud.return_value == []
 
 
-@pytest.mark.sweep(quick=0)
 def test_a_crash_or_time_limit_costs_one_attempt(tasks):
     result = tasks.act.enqueue("crash", "hang")
     with working("--backend default --processes 1 --time-limit 4s"):
         assert outcome(result) == ("FAILED", 2, [TaskAborted, TaskAborted])
 
 
-@pytest.mark.sweep(quick=0)
 def test_a_task_fails_when_its_last_attempt_kills_the_whole_worker(tasks):
     result = tasks.act.enqueue("crash", "crash")
     for _ in range(2):
