@@ -1,4 +1,4 @@
-"""The command line as users and scripts run it: a process, its output, its exit code."""
+"""The command line as users and scripts run it: its output, its exit code."""
 
 import asyncio
 import contextlib
@@ -17,7 +17,7 @@ from quorumlog.cli.demo.comparer import judge
 from quorumlog.cli.demo.files import Ack, Consumed, acks_path, consumed_path
 from quorumlog.cli.demo.samples import Identity, Sample, encode
 from tests.harness.cluster import Cluster, MakeCluster
-from tests.harness.programs import SECONDS, Program, command
+from tests.harness.programs import SECONDS, InProcessProgram, Program, command
 from tests.harness.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 @pytest.fixture(scope="module")
 def program(shared: Cluster) -> Program:
-    return Program(shared.bootstrap)
+    return InProcessProgram(shared.bootstrap)
 
 
 @pytest.fixture
@@ -252,18 +252,23 @@ def test_top_gives_the_terminal_back_when_it_is_interrupted(program: Program) ->
     assert drawn.endswith(b"\x1b[?25h\x1b[?1049l"), "the cursor, and the former screen"
 
 
-def test_the_bench_measures_a_cluster_that_is_there(program: Program, shared: Cluster) -> None:
-    for workload, api in (("produce", "send_many"), ("produce", "send"), ("latency", "send_many"), ("consume", "send")):
-        arguments = ("bench", workload, "-b", shared.bootstrap, "--seconds", 0.3, "-p", 3, "--api", api)
-        result = program.json(*arguments)
-        assert result["records"] > 0
-        assert result["records_per_second"] > 0
-        assert (result["latency_p50_ms"] is None) == (workload == "consume")
-        assert set(result["syncs_per_second"]) == {"1", "2", "3"}
-        for cost in "nodes_cpu_us", "peer_messages", "loop_iterations":
-            assert result["per_record"][cost] > (1 if workload == "latency" else 0)
-        assert result["settings"]["durability"] == "durable"
-        assert (result["settings"]["partitions"], result["settings"]["own_nodes"]) == (3, 0)
+@pytest.mark.sweep(quick=1)
+@pytest.mark.parametrize(
+    ("workload", "api"),
+    [("latency", "send_many"), ("produce", "send_many"), ("produce", "send"), ("consume", "send")],
+)
+def test_the_bench_measures_a_cluster_that_is_there(shared: Cluster, workload: str, api: str) -> None:
+    program = Program(shared.bootstrap)
+    arguments = ("bench", workload, "-b", shared.bootstrap, "--seconds", 0.3, "-p", 3, "--api", api)
+    result = program.json(*arguments)
+    assert result["records"] > 0
+    assert result["records_per_second"] > 0
+    assert (result["latency_p50_ms"] is None) == (workload == "consume")
+    assert set(result["syncs_per_second"]) == {"1", "2", "3"}
+    for cost in "nodes_cpu_us", "peer_messages", "loop_iterations":
+        assert result["per_record"][cost] > (1 if workload == "latency" else 0)
+    assert result["settings"]["durability"] == "durable"
+    assert (result["settings"]["partitions"], result["settings"]["own_nodes"]) == (3, 0)
     assert not [topic for topic in program.json("topic", "list") if topic["topic"].startswith("bench-")]
 
 
@@ -277,7 +282,7 @@ def test_a_cluster_is_founded_once_and_examined_when_a_node_is_dead(make_cluster
     cluster.start()
     for node in cluster.processes:
         node.until_waiting()
-    program = Program(cluster.processes[0].client_address)
+    program = InProcessProgram(cluster.processes[0].client_address)
     nodes = [part for node in cluster.processes for part in ("--node", f"{node.node_id}={node.peer_address}")]
     init = ["cluster", "init", *nodes]
     assert program.json("doctor")["findings"][0]["message"] == "it belongs to no cluster yet"

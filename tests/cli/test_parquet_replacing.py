@@ -4,21 +4,29 @@ import pytest
 from pyarrow import parquet
 
 from quorumlog.cli.main import main
+from tests.harness.cluster import Cluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.quorumlog(nodes=1)]
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+
+@pytest.fixture
+def client(monkeypatch):
+    with Cluster(1, bare=True) as cluster, cluster.connect() as connected:
+        monkeypatch.setenv("QUORUMLOG_BOOTSTRAP", cluster.bootstrap)
+        yield connected
 
 
 @pytest.mark.parametrize("columns", [[], ["--columns"]])
-def test_a_groups_file_stays_and_another_keeps_its_mode(quorumlog_client, tmp_path, columns):
+def test_a_groups_file_stays_and_another_keeps_its_mode(client, tmp_path, columns):
     def send_and_export(value, name, *options):
-        with quorumlog_client.producer() as producer:
+        with client.producer() as producer:
             producer.send("t", f'{{"n": {value}}}')
         return main(["consume", "t", "--parquet", str(tmp_path / name), *options, *columns])
 
     def offsets(name):
         return parquet.read_table(tmp_path / name)["offset"].to_pylist()
 
-    quorumlog_client.topics.create("t")
+    client.topics.create("t")
     assert send_and_export(0, "first", "-g", "g") == 0
     assert send_and_export(1, "first", "-g", "g") == 1
     assert send_and_export(2, "first") == 1

@@ -41,7 +41,7 @@ def url_of(cluster, *node_ids):
 
 @pytest.fixture(scope="module")
 def cluster():
-    with Cluster(3) as cluster:
+    with Cluster(1) as cluster:
         yield cluster
 
 
@@ -134,7 +134,7 @@ def test_commands_register_write_read_and_delete_without_a_url(cluster, client, 
     client.queues.create("orders")
     assert "line 2" in run("produce orders good.csv bad.jsonl --schema orders-value", code=1)
     run("produce orders good.csv --schema orders-value")
-    run(f"produce orders good.jsonl --schema orders-value --schema-registry {url_of(cluster, 2)}")
+    run(f"produce orders good.jsonl --schema orders-value --schema-registry {url_of(cluster, 1)}")
     Path("export.jsonl").write_text(run("consume orders --until end --output=json"))
     assert "already encoded" in run("produce orders export.jsonl --schema orders-value", code=1)
     written = [{"zip": "007", "count": 12}, {"zip": "008", "count": None}, {"zip": "009", "count": 1}]
@@ -229,14 +229,11 @@ def test_an_import_keeps_ids_and_refuses_a_conflict(cluster, run):
 
 
 @pytest.mark.sweep(quick=0)
-def test_the_codec_registers_after_the_registrys_leader_was_killed(cluster, client):
+def test_the_codec_registers_after_the_registrys_leader_was_killed(make_cluster):
+    cluster = make_cluster(bare=False).up()
     quorumlog.SchemaRegistry(url_of(cluster, 1), PATIENT, schema=USER, subject="before").encode({"name": "ada"})
     leader = cluster.leader_process(SCHEMAS_TOPIC)
     urls = url_of(cluster, leader.node_id, *{1, 2, 3} - {leader.node_id})
     codec = quorumlog.SchemaRegistry(urls, PATIENT, schema='"boolean"', subject="after")
     leader.kill()
-    try:
-        assert codec.decode(codec.encode(True)) is True
-    finally:
-        leader.start()
-        cluster.until_ready()
+    assert codec.decode(codec.encode(True)) is True

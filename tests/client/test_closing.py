@@ -444,6 +444,7 @@ def test_a_callback_that_never_returns_does_not_keep_a_program_from_ending(fake:
     assert "ended without closing its client: a callback blocks the client's background thread" in ended.stderr
 
 
+@pytest.mark.slow
 def test_a_program_that_ends_without_a_close_tells_what_its_consumers_give_back(fake: FakeCluster) -> None:
     fill(fake, "orders", 1, 10)
     ended = run(f"""
@@ -455,6 +456,7 @@ def test_a_program_that_ends_without_a_close_tells_what_its_consumers_give_back(
     assert (ended.stdout, ended.stderr) == ("orders[0]\n", "")
 
 
+@pytest.mark.slow
 def test_a_thread_that_consumes_on_after_the_main_one_has_ended_is_called_back(fake: FakeCluster) -> None:
     fill(fake, "orders", 1, 10)
     ended = run(f"""
@@ -471,6 +473,7 @@ def test_a_thread_that_consumes_on_after_the_main_one_has_ended_is_called_back(f
     assert (ended.stdout, ended.stderr) == ("orders[0]\n", "")
 
 
+@pytest.mark.slow
 def test_a_consumer_whose_callback_never_returns_does_not_keep_a_program_from_ending(fake: FakeCluster) -> None:
     fill(fake, "orders", 1, 10)
     ended = run(f"""

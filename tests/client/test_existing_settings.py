@@ -6,11 +6,23 @@ import pytest
 
 from quorumlog import QueueExists, TopicExists
 from quorumlog.cli.main import main
+from tests.harness.cluster import Cluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.quorumlog(nodes=1)]
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
-def test_only_given_settings_that_differ_are_logged_and_only_once(quorumlog_client, caplog):
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(1, bare=True) as started:
+        yield started
+
+
+@pytest.fixture(autouse=True)
+def _commands_find_the_cluster(cluster, monkeypatch):
+    monkeypatch.setenv("QUORUMLOG_BOOTSTRAP", cluster.bootstrap)
+
+
+def test_only_given_settings_that_differ_are_logged_and_only_once(client, caplog):
     def warned(api, name, **settings):
         caplog.clear()
         for _ in range(2):
@@ -20,7 +32,7 @@ def test_only_given_settings_that_differ_are_logged_and_only_once(quorumlog_clie
     def logged():
         return [line.args[1] for line in caplog.records if line.module == "existing"]
 
-    topics, queues = quorumlog_client.topics, quorumlog_client.queues
+    topics, queues = client.topics, client.queues
     assert not warned(topics, "t", partitions=2, configs={"retention.ms": "1d", "cleanup.policy": "compact,delete"})
     same = {"retention.ms": "24h", "cleanup.policy": "delete,compact", "retention.bytes": -1, "segment.ms": "7d"}
     assert not warned(topics, "t", replicas=1, configs=same | {"min.cleanable.dirty.ratio": ".50"})
@@ -45,24 +57,25 @@ def test_only_given_settings_that_differ_are_logged_and_only_once(quorumlog_clie
     assert logged() == ["max_attempts", "partitions"]
 
 
-def test_an_existing_topic_keeps_at_least_what_is_asked_for(quorumlog_client):
+def test_an_existing_topic_keeps_at_least_what_is_asked_for(client):
     def create(**options):
-        return dict(quorumlog_client.topics.create("t", if_not_exists=True, **options).configs)
+        return dict(client.topics.create("kept", if_not_exists=True, **options).configs)
 
     assert create(configs={"retention.bytes": 1 << 30}) == {"retention.bytes": str(1 << 30)}
     with pytest.raises(TopicExists, match="policy"):
         create(configs={"cleanup.policy": "compact"})
     create(configs={"retention.ms": "30d"}, validate_only=True)
     assert "retention.ms" not in create()
-    assert main(["topic", "create", "t", "--if-not-exists", "-c", "retention.ms=-1", "-c", "retention.bytes=1MiB"]) == 0
+    limits = ["-c", "retention.ms=-1", "-c", "retention.bytes=1MiB"]
+    assert main(["topic", "create", "kept", "--if-not-exists", *limits]) == 0
     assert create(configs={"retention.ms": "1d"}) == {"retention.bytes": str(1 << 30), "retention.ms": "-1"}
 
 
-def test_an_existing_queue_keeps_at_least_what_is_asked_for(quorumlog_client):
-    create = partial(quorumlog_client.queues.create, "q", if_not_exists=True)
+def test_an_existing_queue_keeps_at_least_what_is_asked_for(client):
+    create = partial(client.queues.create, "jobs", if_not_exists=True)
     create(ttl="60s", max_length=5, max_bytes=1000, overflow="drop-head", dead_letters=None, max_attempts=2)
     assert create(max_attempts=9).max_attempts == 9
     found = create(ttl=None, max_length=50, max_bytes=10, dead_letters=True)
-    assert (found.ttl, found.max_length, found.max_bytes, found.dead_letters) == (None, 50, 1000, "q.dead")
+    assert (found.ttl, found.max_length, found.max_bytes, found.dead_letters) == (None, 50, 1000, "jobs.dead")
     with pytest.raises(QueueExists, match="ordered_by"):
         create(ordered_by="key")

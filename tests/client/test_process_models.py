@@ -1,4 +1,4 @@
-"""The client in forked children, pools, gunicorn, Celery and gevent, against real nodes."""
+"""The client in forked children, pools, gunicorn, Celery and gevent, against a real node."""
 
 import contextlib
 import os
@@ -12,6 +12,7 @@ from http.client import HTTPConnection
 import pytest
 
 import quorumlog
+from tests.harness.cluster import Cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -23,6 +24,12 @@ client = quorumlog.connect()
 producer = client.producer()
 """
 GEVENT = "from gevent import monkey; monkey.patch_all()"
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(1, bare=True) as started:
+        yield started
 
 
 class App:
@@ -57,8 +64,8 @@ class App:
 
 
 @pytest.fixture
-def app(shared, tmp_path):
-    return App(shared, tmp_path)
+def app(cluster, tmp_path):
+    return App(cluster, tmp_path)
 
 
 @pytest.mark.parametrize(

@@ -270,6 +270,7 @@ with quorumlog.connect(sys.argv[1]) as client, client.producer() as producer:
 """
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("program", [TWO_TASKS, TWO_GREENLETS], ids=["asyncio", "gevent"])
 def test_sigterm_lets_every_consumer_of_the_process_finish(target, program):

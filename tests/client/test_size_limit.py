@@ -13,23 +13,29 @@ LIMIT = 2048
 VALUES = [b"%05d" % number + bytes(200) for number in range(300)]
 
 
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(1, bare=True) as started:
+        yield started
+
+
 def log_of(client: quorumlog.Client, topic: str) -> list[bytes | None]:
     with client.consumer(topic, stop="latest") as consumer:
         return [record.value for record in consumer]
 
 
-def test_batches_are_cut_to_the_limit_and_stay_in_order(shared: Cluster) -> None:
-    shared.create_topic("small-batches", configs={"max.message.bytes": str(LIMIT)})
-    with quorumlog.connect(shared.bootstrap) as client:
+def test_batches_are_cut_to_the_limit_and_stay_in_order(cluster: Cluster) -> None:
+    cluster.create_topic("small-batches", configs={"max.message.bytes": str(LIMIT)})
+    with quorumlog.connect(cluster.bootstrap) as client:
         with client.producer() as producer:
             appended = producer.send_many("small-batches", VALUES).result(30)
         assert log_of(client, "small-batches") == VALUES
     assert sum(part.count for part in appended) == len(VALUES)
 
 
-def test_a_limit_lowered_under_a_producer_splits_what_it_sends(shared: Cluster) -> None:
-    shared.create_topic("lowered")
-    with quorumlog.connect(shared.bootstrap) as client:
+def test_a_limit_lowered_under_a_producer_splits_what_it_sends(cluster: Cluster) -> None:
+    cluster.create_topic("lowered")
+    with quorumlog.connect(cluster.bootstrap) as client:
         with client.producer() as producer:
             producer.send("lowered", b"first").result(30)
             client.topics.alter("lowered", set={"max.message.bytes": str(LIMIT)})
@@ -39,10 +45,10 @@ def test_a_limit_lowered_under_a_producer_splits_what_it_sends(shared: Cluster) 
         assert log_of(client, "lowered") == [b"first", *VALUES]
 
 
-def test_a_limit_raised_under_a_producer_lets_larger_records_through(shared: Cluster) -> None:
-    shared.create_topic("raised")
+def test_a_limit_raised_under_a_producer_lets_larger_records_through(cluster: Cluster) -> None:
+    cluster.create_topic("raised")
     large = bytes(2 << 20)
-    with quorumlog.connect(shared.bootstrap) as client:
+    with quorumlog.connect(cluster.bootstrap) as client:
         with client.producer() as producer:
             producer.send("raised", b"first").result(30)
             client.topics.alter("raised", set={"max.message.bytes": str(3 << 20)})
@@ -50,9 +56,9 @@ def test_a_limit_raised_under_a_producer_lets_larger_records_through(shared: Clu
         assert log_of(client, "raised") == [b"first", large]
 
 
-def test_one_record_over_the_limit_fails_alone_and_is_named_with_the_limit(shared: Cluster) -> None:
-    shared.create_topic("one-too-large", configs={"max.message.bytes": str(LIMIT)})
-    with quorumlog.connect(shared.bootstrap) as client:
+def test_one_record_over_the_limit_fails_alone_and_is_named_with_the_limit(cluster: Cluster) -> None:
+    cluster.create_topic("one-too-large", configs={"max.message.bytes": str(LIMIT)})
+    with quorumlog.connect(cluster.bootstrap) as client:
         producer = client.producer()
         futures = [producer.send("one-too-large", value) for value in (b"before", bytes(5000), b"after")]
         with pytest.raises(quorumlog.DeliveryFailed, match=r"1 record.*none of them was appended") as caught:

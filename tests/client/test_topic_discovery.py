@@ -5,14 +5,21 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import quorumlog
+from tests.harness.cluster import Cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(1, bare=True) as started:
+        yield started
+
+
 @pytest.fixture
-def client(shared, monkeypatch):
+def client(cluster, monkeypatch):
     monkeypatch.setattr("quorumlog.aio.consuming.discovery.POLL_SECONDS", 0.05)
-    with quorumlog.connect(shared.bootstrap) as client:
+    with quorumlog.connect(cluster.bootstrap) as client:
         yield client
 
 

@@ -169,8 +169,13 @@ def run_cli(arguments, env=os.environ, timeout=60, stdin=""):
         process = PipedCommand(arguments, env, has_input=True)
         outputs = process.communicate(stdin, timeout)
         return subprocess.CompletedProcess(process.args, process.returncode, *outputs)
+    return run_module("quorumlog", arguments, env, timeout)
+
+
+def run_module(module, arguments, env=os.environ, timeout=60):
+    """Run `python -m MODULE` to its end, and capture its output as text. The client is already imported."""
     with tempfile.TemporaryFile("w+") as stdout, tempfile.TemporaryFile("w+") as stderr:
-        process = ForkedProcess("quorumlog", arguments, stdout, stderr, QUIET_GRPC | dict(env))
+        process = ForkedProcess(module, arguments, stdout, stderr, QUIET_GRPC | dict(env))
         try:
             process.wait(timeout)
         finally:

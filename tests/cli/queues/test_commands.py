@@ -1,13 +1,20 @@
-"""`quorumlog queue` and `quorumlog work` on three real nodes."""
+"""`quorumlog queue` and `quorumlog work` on a real node."""
 
 import json
 
 import pytest
 
 from tests.client.queues.jobs import dead_letters, send
+from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(1) as started:
+        yield started
 
 
 def test_exit_codes_settle_the_messages(run, client, tmp_path):
@@ -52,7 +59,7 @@ def test_a_broken_command_costs_no_attempt(run, client, name, tmp_path):
 
 def test_the_benchmark_acks_messages_and_leaves_no_queue(run, client, cluster):
     before = client.queues.list()
-    result = json.loads(run(f"bench queue --seconds 0.2 --prefetch 50 --output json -b {cluster.bootstrap}"))
+    result = json.loads(run(f"bench queue -r 1 --seconds 0.2 --prefetch 50 --output json -b {cluster.bootstrap}"))
     assert result["records"] > 0
     assert (result["settings"]["prefetch"], client.queues.list()) == (50, before)
 

@@ -5,9 +5,7 @@ import json
 import os
 import re
 import signal
-import subprocess
-import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, chdir
 from pathlib import Path
 
 import pytest
@@ -18,6 +16,7 @@ from quorumlog.cli.working.options import HandlerSpec, add_worker_options
 from quorumlog.cli.working.run import run_handler
 from tests.client.queues.jobs import errors, send
 from tests.harness.cluster import Cluster
+from tests.harness.forking import PipedCommand
 from tests.harness.waiting import until
 
 pytestmark = pytest.mark.processes
@@ -43,11 +42,13 @@ def cluster():
 @pytest.fixture
 def work(cluster, name, tmp_path):
     def start(words):
-        command = [sys.executable, "-m", "quorumlog", "work", name, *words.split()]
         env = os.environ | {"QUORUMLOG_BOOTSTRAP": cluster.bootstrap, "PYTHONPATH": str(HERE)}
-        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
-        process = stack.enter_context(subprocess.Popen(command, cwd=tmp_path, env=env, **pipes))
+        with chdir(tmp_path):
+            process = PipedCommand(["work", name, *words.split()], env)
+        stack.callback(process.wait)
         stack.callback(process.kill)
+        stack.enter_context(process.stdout)
+        stack.enter_context(process.stderr)
         return process
 
     with ExitStack() as stack:

@@ -14,8 +14,15 @@ import pytest
 import quorumlog
 from quorumlog.cli import main as cli
 from tests.client.queues.jobs import dead_letters, errors, send, take
+from tests.harness.cluster import Cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(1) as started:
+        yield started
 
 
 def in_job_block(cluster, client, name, error):

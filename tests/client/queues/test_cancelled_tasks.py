@@ -2,13 +2,19 @@
 
 import asyncio
 import gc
-import time
 
 import pytest
 
 import quorumlog.aio
+from tests.harness.cluster import Cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(1) as started:
+        yield started
 
 
 async def cancel_others():
@@ -31,10 +37,13 @@ def run_until(program, is_done, caplog):
         async with asyncio.timeout(60):
             while not (is_done() or task.done()):  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
-        return time.monotonic()
 
-    ended_at = asyncio.run(main())
-    assert time.monotonic() - ended_at < 5
+    with pytest.MonkeyPatch.context() as patch:
+        # An end that waits for one of its time limits now hangs, however fast the machine is.
+        patch.setattr("quorumlog.aio.lifetime.EXIT_SECONDS", 3600)
+        patch.setattr("quorumlog.aio.consuming.membership.LEAVE_SECONDS", 3600)
+        patch.setattr("quorumlog.aio.consumer._CLOSE_SECONDS", 3600)
+        asyncio.run(main())
     gc.collect()
     assert [line.getMessage() for line in caplog.records if line.levelname == "ERROR"] == []
 

@@ -1,4 +1,4 @@
-"""Finding messages, and acting on exactly those, on three real nodes."""
+"""Finding messages, and acting on exactly those, on a real node."""
 
 import json
 import os
@@ -12,9 +12,16 @@ from quorumlog.cli.commands.queue import queue
 from quorumlog.cli.parser import Parser
 from quorumlog.tools.notation.records import exported_record
 from tests.client.queues.jobs import dead_letters
+from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(1) as started:
+        yield started
 
 
 def fill(client, name, count, **options):

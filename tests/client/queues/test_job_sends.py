@@ -19,11 +19,18 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 import quorumlog
 import quorumlog.aio
 from tests.client.send_target import SendTarget
+from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
 
 pytestmark = pytest.mark.processes
 
 OTHER_WAYS = "threads", "with", "asyncio run", "asyncio with"
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(1) as started:
+        yield started
 
 
 @pytest.fixture

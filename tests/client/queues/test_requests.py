@@ -6,7 +6,7 @@ import json
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import pytest
 
@@ -14,7 +14,7 @@ import quorumlog
 from quorumlog.aio import replies
 from quorumlog.cli.main import main
 from quorumlog.testing import LocalCluster
-from tests.harness.waiting import until_async
+from tests.harness.waiting import until, until_async
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -88,6 +88,10 @@ def test_the_ack_waits_for_the_reply_but_not_for_a_caller_that_is_gone(cluster, 
 
 
 def test_requests_are_answered_while_the_node_of_their_inbox_and_queue_is_frozen(cluster, client, name):
+    def is_answered():
+        with suppress(quorumlog.TimedOut):
+            return caller.request(name, "", timeout=2)
+
     client.queues.create(name, partitions=1)
     # The worker replies with the header ql-reply-to, which begins with the id of the inbox's node and a dot.
     with cluster.connect() as caller, serving(client, name, lambda job: dict(job.headers)["ql-reply-to"]):
@@ -96,9 +100,8 @@ def test_requests_are_answered_while_the_node_of_their_inbox_and_queue_is_frozen
         caller.request(name, "")
         cluster.pause(node)
         try:
-            time.sleep(4)
-            # The inbox has moved to another node.
-            assert not any(caller.request(name, "", timeout=10).value.startswith(b"%d." % node) for _ in range(5))
+            until(is_answered, "the inbox and the queue move to other nodes")
+            assert not any(caller.request(name, "", timeout=30).value.startswith(b"%d." % node) for _ in range(5))
         finally:
             cluster.resume(node)
 

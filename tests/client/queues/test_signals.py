@@ -2,14 +2,14 @@
 
 import os
 import signal
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from quorumlog.util import signals
 from tests.client.queues.jobs import send
+from tests.harness.cluster import Cluster
+from tests.harness.forking import run_module
 
 pytestmark = pytest.mark.processes
 
@@ -32,21 +32,21 @@ WAYS = {
 CASES = [(steps, loop, *end) for steps, ends in WAYS.items() for loops, end in ends.items() for loop in loops]
 
 
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(1) as started:
+        yield started
+
+
 @pytest.mark.slow
 @pytest.mark.sweep(quick=23)
 @pytest.mark.parametrize(("steps", "loop", "code", "finished"), CASES)
-def test_a_loop_is_stopped(cluster, client, name, steps, loop, code, finished):
+def test_a_loop_is_stopped(cluster, client, name, steps, loop, code, finished, monkeypatch):
     (client.queues if loop in WORKERS + COMMANDS else client.topics).create(name, partitions=1)
     send(client, name, b"first", b"second")
-    done = subprocess.run(
-        [sys.executable, "stopped_program.py", loop],
-        cwd=Path(__file__).parent,
-        env=os.environ | {"QUORUMLOG_BOOTSTRAP": cluster.bootstrap, "NAME": name, "STEPS": steps},
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
+    monkeypatch.chdir(Path(__file__).parent)
+    variables = {"QUORUMLOG_BOOTSTRAP": cluster.bootstrap, "NAME": name, "STEPS": steps}
+    done = run_module("stopped_program", [loop], os.environ | variables)
     assert (done.returncode, done.stdout.count("finished")) == (code, finished), done.stderr
     assert done.stdout.count("own") == (finished if "own" in steps else 0)
     if loop == "pool":

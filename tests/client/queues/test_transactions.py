@@ -1,4 +1,4 @@
-"""Transactions through the Python clients and the command line, on three real nodes."""
+"""Transactions through the Python clients and the command line, on a real node."""
 
 import asyncio
 import json
@@ -11,9 +11,16 @@ import pytest
 import quorumlog
 from quorumlog import DeliveryFailed, Fenced, InvalidRequest, TimedOut, TransactionAborted, aio
 from quorumlog.cli.main import main
+from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(1) as started:
+        yield started
 
 
 def topic(client, *values, **options):

@@ -58,3 +58,12 @@ MYSQL = {
     "aio-session": lambda url: AsyncSession(engine(url, "aiomysql", create_async_engine)),
 }
 LIBRARIES = {"sqlite": SQLITE, "postgresql": POSTGRESQL, "mysql": MYSQL}
+
+
+def library_case(kind, library):
+    """The parameters `url` and `library`. On the servers, CI tries each driver, but SQLAlchemy only as a `Session`."""
+    if kind == "sqlite":
+        return pytest.param(kind, library)
+    if library in ("core", "aio-core", "aio-session"):
+        return pytest.param(kind, library, marks=[pytest.mark.slow, pytest.mark.sweep(quick=0)])
+    return pytest.param(kind, library, marks=pytest.mark.slow)

@@ -16,7 +16,7 @@ import quorumlog.aio.sql
 from quorumlog import InvalidRequest, aio, sql
 from quorumlog.aio.sql.drivers import database_of, resolved
 from tests.client.sql.helpers import RECORD, records
-from tests.client.sql.libraries import LIBRARIES, SQLITE
+from tests.client.sql.libraries import LIBRARIES, library_case
 
 pytestmark = pytest.mark.processes
 
@@ -25,8 +25,7 @@ AWKWARD = "'); drop table quorumlog_outbox; -- %s :id ? $1 {now} é"
 
 @pytest.mark.parametrize(
     ("url", "library"),
-    [("sqlite", one) for one in SQLITE]
-    + [pytest.param(kind, one, marks=pytest.mark.slow) for kind in ("postgresql", "mysql") for one in LIBRARIES[kind]],
+    [library_case(kind, library) for kind in LIBRARIES for library in LIBRARIES[kind]],
     indirect=["url"],
 )
 def test_messages_and_inbox_entries_follow_the_transaction(url, library, cluster, client, topic):

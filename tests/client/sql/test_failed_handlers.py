@@ -15,7 +15,7 @@ from quorumlog import InvalidRequest, aio, sql
 from quorumlog.aio.sql import attempts
 from quorumlog.aio.sql.drivers import database_of, resolved
 from tests.client.sql.helpers import RECORD, path_of
-from tests.client.sql.libraries import LIBRARIES
+from tests.client.sql.libraries import LIBRARIES, library_case
 
 pytestmark = pytest.mark.processes
 
@@ -85,12 +85,7 @@ def fails(job):
 
 @pytest.mark.parametrize(
     ("url", "library"),
-    [
-        pytest.param(kind, one, marks=() if kind == "sqlite" else pytest.mark.slow)
-        for kind in LIBRARIES
-        for one in LIBRARIES[kind]
-        if "core" not in one
-    ],
+    [library_case(kind, library) for kind in LIBRARIES for library in LIBRARIES[kind] if "core" not in library],
     indirect=["url"],
 )
 def test_each_library_is_rolled_back_after_an_exception_a_nack_and_a_cancellation(url, library, db, cluster, orders):

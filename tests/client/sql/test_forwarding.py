@@ -4,7 +4,7 @@ import pytest
 
 from quorumlog.cli.main import main
 from quorumlog.sql import first_time
-from tests.client.sql.helpers import records
+from tests.client.sql.helpers import on_sqlite, records
 from tests.harness.waiting import until
 
 pytestmark = pytest.mark.processes
@@ -12,6 +12,7 @@ pytestmark = pytest.mark.processes
 VALUES = [b"debit", b"credit", b"credit"]
 
 
+@on_sqlite
 @pytest.mark.parametrize("reader", ["worker", "loop", "run"])
 def test_each_forwarded_message_has_its_own_id_and_the_same_on_a_retry(db, client, topic, reader):
     source = f"{topic}.source"

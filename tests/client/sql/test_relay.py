@@ -18,12 +18,14 @@ from quorumlog.aio.sql.drivers import database_of, run_blocking
 from quorumlog.cli.main import main
 from quorumlog.sql import relay, status
 from tests.client.sql.helpers import gauges_of, on_sqlite, path_of, records, relaying, send, send_all, values
+from tests.client.sql.libraries import LIBRARIES
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
 
 pytestmark = pytest.mark.processes
 
 
+@pytest.mark.slow
 @on_sqlite
 @pytest.mark.parametrize("fault", ["lost commit", "lost answer", "takeover", "takeover under another name"])
 def test_a_fault_at_any_commit_loses_and_repeats_nothing(fault, url, db, connect, client, topic, monkeypatch):
@@ -75,7 +77,16 @@ def test_a_row_that_commits_late_is_not_skipped(db, connect, client, topic):
     assert values(client, topic) == ["0", "late"]
 
 
-@pytest.mark.parametrize(("batch_size", "size"), [(2, 5000), (100, 5000), (100, 1_500_000)])
+@pytest.mark.slow
+@pytest.mark.sweep(quick=3)
+@pytest.mark.parametrize(
+    ("url", "batch_size", "size"),
+    dict.fromkeys(
+        [("sqlite", 2, 5000), ("postgresql", 100, 5000), ("mysql", 100, 1_500_000)]
+        + [(kind, *sizes) for kind in LIBRARIES for sizes in ((2, 5000), (100, 5000), (100, 1_500_000))]
+    ),
+    indirect=["url"],
+)
 def test_a_large_row_holds_back_only_its_topic_and_key(batch_size, size, db, connect, client, name):
     client.topics.create(name, partitions=1, configs={"max.message.bytes": 2000})
     client.topics.create(other := f"{name}-other")

@@ -38,6 +38,7 @@ def shop(url, db):
     return made
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("url", ["postgresql", "mysql"], indirect=True)
 @pytest.mark.parametrize("autoflush", [True, False])

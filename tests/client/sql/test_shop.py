@@ -52,10 +52,12 @@ def test_the_shop_takes_orders_while_its_cluster_is_down():
 @pytest.mark.sweep(quick=0)
 @pytest.mark.slow
 def test_the_guide_builds_the_shop(cluster, tmp_path):
-    code = "\n\n".join(blocks("python"))
-    assert (SHOP / "store.py").read_text().endswith(code)
-    (tmp_path / "store.py").write_text(code)
+    (tmp_path / "store.py").write_text("\n\n".join(blocks("python")))
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     environment = os.environ | {"PATH": path, "QUORUMLOG_BOOTSTRAP": cluster.bootstrap}
     printed = subprocess.check_output(["bash", "-ec", blocks("sh")[-1]], cwd=tmp_path, env=environment, text=True)
     assert "receipt to 'Ada'" in printed
+
+
+def test_the_guide_shows_the_code_of_the_shop():
+    assert (SHOP / "store.py").read_text().endswith("\n\n".join(blocks("python")))

@@ -88,8 +88,9 @@ def test_the_documented_privileges_are_enough(url, db, client, topic):
     assert run(user_with(url, needed), keep_sent=None) == 1
 
 
+@pytest.mark.sweep(quick=2)
 @on_postgresql
-@pytest.mark.parametrize("library", ["psycopg", "session", "aio-asyncpg", "aio-core"])
+@pytest.mark.parametrize("library", ["psycopg", "aio-asyncpg", "session", "aio-core"])
 def test_default_drivers_work_through_a_transaction_pooler(library, url, db, postgres, cluster, client, topic):
     api, wanted = quorumlog.aio.sql if library.startswith("aio") else sql, list("abcdefghij")
 

@@ -70,12 +70,21 @@ def test_fails(quorumlog_cluster):
 """
 
 
-def test_the_guide_passes_and_a_failed_test_shows_the_logs_and_leaves_no_node(tmp_path):
-    guide = (Path(__file__).parents[3] / "docs/python/pytest-plugin.md").read_text()
-    (tmp_path / "test_user.py").write_text(USER_TESTS + re.search(r"```python(.*?)```", guide, re.DOTALL)[1])
+def run_pytest(folder, code):
+    (folder / "test_user.py").write_text(code)
     command = [sys.executable, "-m", "pytest", "--strict-markers"]
-    output = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False).stdout
-    for expected in ("1 failed, 2 passed", "saw 1 node", "Captured quorumlog node 1"):
+    return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False).stdout
+
+
+@pytest.mark.sweep(quick=0)
+def test_the_guide_passes(tmp_path):
+    guide = (Path(__file__).parents[3] / "docs/python/pytest-plugin.md").read_text()
+    assert "1 passed" in run_pytest(tmp_path, re.search(r"```python(.*?)```", guide, re.DOTALL)[1])
+
+
+def test_a_failed_test_shows_the_logs_and_leaves_no_node(tmp_path):
+    output = run_pytest(tmp_path, USER_TESTS)
+    for expected in ("1 failed, 1 passed", "saw 1 node", "Captured quorumlog node 1"):
         assert expected in output
     assert not Path("/proc", (tmp_path / "pid").read_text()).exists()
 
