@@ -14,6 +14,7 @@ from quorumlog.node.mqtt.packets import SUBACK, SUBSCRIBE
 from quorumlog.node.mqtt.retained import Retained
 from quorumlog.node.mqtt.wire import sized
 from quorumlog.proto import client_pb2 as pb
+from tests.simulation.helpers.calm import CALM
 from tests.simulation.helpers.security import change_security
 from tests.simulation.mqtt_client import MqttClient
 from tests.simulation.scenes import answer, founded, leader, replica_of
@@ -30,8 +31,8 @@ def permit(fleet, *acls):
 class Fleet:
     """Three nodes. The first client makes them create the MQTT topics; with `first_client`, it has come and gone."""
 
-    def __init__(self, *, first_client=True):
-        self.world = founded()
+    def __init__(self, *, first_client=True, options=CALM):
+        self.world = founded(**options)
         ServingRules(self.world)
         self.nodes = list(self.world.nodes.values())
         if first_client:

@@ -142,7 +142,6 @@ def _is_simulator(one):
     return type(one).__module__.startswith(modules) and not isinstance(one, Broker)
 
 
-@pytest.mark.sweep(quick=0)
 def test_four_times_the_visitors_leave_no_more_behind_than_votes(caplog):
     caplog.set_level(logging.INFO, "quorumlog.audit")  # as in a real node
     cluster = VisitedCluster()
