@@ -103,6 +103,7 @@ def test_what_cannot_be_delivered_fails_and_is_named(program: Program, name: str
     assert f"{name}[0]" in beyond.stderr
 
 
+@pytest.mark.sweep(quick=0)
 def test_an_input_that_cannot_be_read_is_named(program: Program, name: str) -> None:
     program.run("topic", "create", name, "-p", 1)
     shell = ["sh", "-c", 'exec "$@" <&-', "sh", *command("produce", name)]
@@ -114,6 +115,7 @@ def test_an_input_that_cannot_be_read_is_named(program: Program, name: str) -> N
     )
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_group_is_told_what_a_set_retention_has_taken(program: Program, name: str) -> None:
     program.run("topic", "create", name, "-p", 1)
     program.run("produce", name, stdin="a\nb\nc\n")
@@ -231,6 +233,7 @@ def test_top_prints_one_plain_frame_where_the_output_is_no_terminal(program: Pro
     assert "0 without leader" in frame
 
 
+@pytest.mark.sweep(quick=0)
 def test_top_gives_the_terminal_back_when_it_is_interrupted(program: Program) -> None:
     screen, terminal = os.openpty()
     environment = {**program.environment, "TERM": "xterm"}

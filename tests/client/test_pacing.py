@@ -158,6 +158,7 @@ def serve_handlers(seed, round_trips, request_seconds, *, waits_for_answers):
     return records
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("round_trips", "request_seconds", "gain_min"),
     [

@@ -68,6 +68,7 @@ def app(cluster, tmp_path):
     return App(cluster, tmp_path)
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(
     "first",
     ["", GEVENT, "import asyncio, os, random; del os.register_at_fork"],
@@ -182,6 +183,7 @@ def test_a_pool_ends_a_busy_worker_and_loses_nothing(app, task):
     assert (errors, app.values()) == ("", ["v", "v"])
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_pool_ends_a_worker_whose_exit_needs_a_lock_that_its_task_holds(app):
     errors = app.run("""
         import multiprocessing, queue, signal, threading, time
@@ -208,6 +210,7 @@ def test_a_pool_ends_a_worker_whose_exit_needs_a_lock_that_its_task_holds(app):
     assert errors == ""
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_pool_worker_survives_a_sigterm_for_its_child_or_its_own_handler(app):
     errors = app.run("""
         import multiprocessing, signal, time

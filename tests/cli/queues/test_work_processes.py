@@ -75,6 +75,7 @@ def test_a_crash_costs_only_its_own_job(client, name, work, tmp_path):
     assert client.queues.describe(name).totals == {"acked": 1, "max_attempts": 2}
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.slow
 def test_jobs_that_were_prefetched_behind_short_ones_lose_no_attempt_and_go_back(client, name, work, tmp_path):
     eager = "from quorumlog.cli.working import pool\npool.ADAPT_SECONDS, pool.SHORT_SECONDS = 0.1, 10"
@@ -89,6 +90,7 @@ def test_jobs_that_were_prefetched_behind_short_ones_lose_no_attempt_and_go_back
     assert client.queues.describe(name).totals == {"acked": 451, "max_attempts": 1}
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.slow
 def test_a_time_limit_ends_a_handler_that_keeps_the_gil_beyond_its_lease(client, name, work):
     client.queues.create(name, max_attempts=1, lease=3)
@@ -98,6 +100,7 @@ def test_a_time_limit_ends_a_handler_that_keeps_the_gil_beyond_its_lease(client,
     assert client.queues.describe(name).totals == {"acked": 1, "max_attempts": 1}
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("signals", "code"), [([signal.SIGKILL], -9), ([signal.SIGINT, signal.SIGTERM], 130)])
 def test_children_end_with_their_parent(client, name, work, signals, code):

@@ -63,6 +63,7 @@ def after_stop(cluster, client, name, error):
         raise error
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("run", [in_job_block, in_worker_block, before_close, in_client_block, in_asyncio_client_block])
 def test_a_job_that_keeps_exiting_runs_out_of_attempts(cluster, client, name, run):
     client.queues.create(name, max_attempts=1)

@@ -94,6 +94,7 @@ def test_a_silent_connection_is_replaced_and_delays_no_stop(
     assert values(client, topic) == ["0", "0"]
 
 
+@pytest.mark.sweep(quick=1)
 @on_servers
 def test_a_relay_names_a_read_only_database_and_waits(url, server, client, topic, caplog):
     with open_url(url) as db:

@@ -53,6 +53,7 @@ def test_a_fault_at_any_commit_loses_and_repeats_nothing(fault, url, db, connect
         assert values(client, topic) == wanted
 
 
+@pytest.mark.sweep(quick=2)
 def test_a_standby_takes_over_and_delayed_rows_wait(db, connect, client, topic):
     with ExitStack() as standby:
         with relaying(client, connect, topic):

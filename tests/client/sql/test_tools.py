@@ -61,6 +61,7 @@ def test_the_printed_schema_works(url, connect, client, topic, capsys):
     assert sql.relay(client, connect, name=topic, until_idle=True) == 1
 
 
+@pytest.mark.sweep(quick=1)
 @on_servers
 def test_the_documented_privileges_are_enough(url, db, client, topic):
     def run(login, **options):

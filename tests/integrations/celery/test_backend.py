@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes]
 ROLE = "--role admin --any /shop/* --any shop.*"
 
 
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("pool", ["gevent", "threads", "prefork", "solo"])
 def test_results_progress_groups_and_chords(new_app, start, tmp_path, pool):
     app, other = new_app(), new_app()

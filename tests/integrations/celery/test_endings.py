@@ -53,6 +53,7 @@ def test_a_task_that_crashes_its_process_fails_with_its_chord_after_a_few_runs_o
     assert {len(lines(tmp_path / name)) for name in ("killed", "exited", "member")} == {CRASHES_MAX}
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_task_that_expires_in_its_queue_is_revoked_and_fails_its_chord(new_app, start):
     app = new_app()
     echo = app.tasks["echo"]

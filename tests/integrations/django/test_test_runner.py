@@ -42,6 +42,7 @@ class WithoutPostMigrate(Flushed):
 """
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.slow
 def test_each_test_gets_empty_tables_even_without_migrations(tmp_path):
     (tmp_path / "settings.py").write_text(SETTINGS)
