@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("without_matplotlib")]
 
 HISTORIES = int(os.environ.get("QUORUMLOG_HISTORIES", "100"))
 """How many legal histories are judged; `make judge` takes 10,000."""
-PARTS = max(10, HISTORIES // 200)
+PARTS = max(20, HISTORIES // 200)
 
 
 @pytest.mark.sweep(quick=1)

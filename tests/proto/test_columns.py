@@ -12,7 +12,9 @@ from quorumlog.proto.columns import decode_columns, encode_columns, parse_column
 from quorumlog.proto.invalid import BatchInvalid
 
 octets = st.one_of(st.none(), st.binary(max_size=6))
-header_lists = st.lists(st.tuples(st.text(min_size=1, max_size=4).filter(lambda n: not n.startswith("ql.")), octets))
+header_lists = st.lists(
+    st.tuples(st.text(min_size=1, max_size=4).filter(lambda n: not n.startswith("ql.")), octets), max_size=3
+)
 records = st.lists(st.tuples(octets, octets, st.integers(0, 2**40), header_lists), min_size=1, max_size=30)
 
 

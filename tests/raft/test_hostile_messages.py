@@ -134,7 +134,7 @@ def assert_refused(shell: Shell, message: Message) -> None:
 
 
 @pytest.mark.slow
-@settings(max_examples=400, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=4 * settings().max_examples, suppress_health_check=[HealthCheck.too_slow])
 @given(
     st.lists(ACTIONS, min_size=5, max_size=25),
     st.sampled_from([(1,), (1, 2), (1, 2, 3), (2, 3)]),

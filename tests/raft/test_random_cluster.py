@@ -53,7 +53,7 @@ def run_and_recover(seed: int) -> Counter[str]:
 
 @pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
-    "seeds", [pytest.param(one, marks=pytest.mark.main_path) if 0 in one else one for one in ranges(SEEDS, 20)], ids=str
+    "seeds", [pytest.param(one, marks=pytest.mark.main_path) if 0 in one else one for one in ranges(SEEDS, 10)], ids=str
 )
 def test_a_cluster_keeps_its_promises_and_recovers(seeds: range) -> None:
     for seed in seeds:
@@ -61,7 +61,7 @@ def test_a_cluster_keeps_its_promises_and_recovers(seeds: range) -> None:
 
 
 @pytest.mark.sweep(quick=1)
-@pytest.mark.parametrize("seeds", ranges(INTERRUPTED_SEEDS, 10), ids=str)
+@pytest.mark.parametrize("seeds", ranges(INTERRUPTED_SEEDS, 3), ids=str)
 def test_a_quorum_finds_a_leader_whatever_earlier_leaders_have_left(seeds: range) -> None:
     for seed in seeds:
         print(f"QUORUMLOG_RAFT_SEED={seed}")
@@ -71,7 +71,7 @@ def test_a_quorum_finds_a_leader_whatever_earlier_leaders_have_left(seeds: range
 
 
 @pytest.mark.sweep(quick=1)
-@pytest.mark.parametrize("seeds", ranges(ECHOING_SEEDS, 4), ids=str)
+@pytest.mark.parametrize("seeds", ranges(ECHOING_SEEDS, 1), ids=str)
 def test_a_quiet_group_becomes_whole_whatever_its_former_replicas_have_said(seeds: range) -> None:
     for seed in seeds:
         print(f"QUORUMLOG_RAFT_SEED={seed}")

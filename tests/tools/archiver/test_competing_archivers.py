@@ -258,7 +258,7 @@ class World:
 
 
 @pytest.mark.sweep(quick=1)
-@pytest.mark.parametrize("seeds", [range(2), range(2, 6)])
+@pytest.mark.parametrize("seeds", [range(1), range(1, 6)])
 def test_the_chain_has_each_record_once_and_nothing_is_trimmed_before_it_is_stored(seeds):
     revived_names = 0
     for seed in seeds:

@@ -168,9 +168,10 @@ class Interference:
 
 
 @pytest.mark.sweep(quick=1)
-@pytest.mark.parametrize("seed", range(2))
-@pytest.mark.parametrize("fault", ["kill", "rival"])
-def test_a_fault_at_any_write_leaves_a_true_table(fault, seed, store, tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    ("fault", "seed", "hours"), [("kill", 0, 45), ("kill", 0, 75), ("kill", 1, 75), ("rival", 0, 75), ("rival", 1, 75)]
+)
+def test_a_fault_at_any_write_leaves_a_true_table(fault, seed, hours, store, tmp_path, monkeypatch):
     monkeypatch.setattr(table, "MANIFEST_ENTRIES_MAX", 3)
     monkeypatch.setattr(table, "COMMIT_FILES", 4)
     monkeypatch.setattr(table, "RETIRED_MS", 0)
@@ -186,7 +187,7 @@ def test_a_fault_at_any_write_leaves_a_true_table(fault, seed, store, tmp_path, 
         add_file(store, hour, life)
         assert run(store) == []
 
-    for hour in range(0, 75, 15):
+    for hour in range(0, hours, 15):
         if hour == 30:
             start = Chain(store, CHAIN, 0).newest().footer.end - rng.randint(1, 3)
             restore_at(store, start)

@@ -51,13 +51,13 @@ def stored_values(store, partition):
 
 
 @pytest.mark.sweep(quick=1)
-@pytest.mark.parametrize("rounds", [1, 4])
-def test_each_committed_record_is_stored_once(make_cluster, tmp_path_factory, monkeypatch, rounds):
+@pytest.mark.parametrize(("nodes", "rounds"), [(1, 0), (3, 4)])
+def test_each_committed_record_is_stored_once(make_cluster, tmp_path_factory, monkeypatch, nodes, rounds):
     rng = random.Random(1)
     with ExitStack() as stack:
         endpoint = stack.enter_context(seaweedfs(tmp_path_factory.mktemp("s3")))
         log_in(monkeypatch, endpoint)
-        cluster = make_cluster().up()
+        cluster = make_cluster(nodes).up()
         client = stack.enter_context(cluster.connect())
         program = Program(cluster.bootstrap)
         client.topics.create("logs", partitions=PARTITIONS)

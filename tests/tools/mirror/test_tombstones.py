@@ -66,7 +66,7 @@ def test_a_mirror_holds_its_compacted_topics_until_their_promotion(east, west, m
         source.topics.create("orders", partitions=1)
         write(source, "users", ada=b"1", bob=b"2")
         mirror.start("--from", east.bootstrap)
-        until(lambda: holds(source) == [{("users", 0): 2, ("users", 1): 0, ("plans", 0): 0}], "the hold")
+        until(lambda: holds(source) == [{("users", 0): 2, ("users", 1): 0, ("plans", 0): 0}], "the hold", 0.3)
 
         mirror.kill()
         write(source, "users", ada=None)
@@ -76,9 +76,9 @@ def test_a_mirror_holds_its_compacted_topics_until_their_promotion(east, west, m
 
         mirror.start("--from", east.bootstrap)
         mirror("promote", "plans")
-        until(lambda: holds(source) == [{("users", 0): 3, ("users", 1): 0}], "the release of one topic")
+        until(lambda: holds(source) == [{("users", 0): 3, ("users", 1): 0}], "the release of one topic", 0.3)
         mirror("promote")
-        until(lambda: not source.groups.list(), "the release of the group")
+        until(lambda: not source.groups.list(), "the release of the group", 0.3)
         assert not copy.groups.list()
 
 
