@@ -7,7 +7,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import ChangeSecurity, ClusterCommand
 from tests.simulation.amqp_client import AmqpClient
 from tests.simulation.helpers.security import change_security
-from tests.simulation.scenes import answer, founded, leader, others
+from tests.simulation.scenes import FAST, answer, founded, leader, others
 
 ANN = RequestContext("grpc", "ann")
 ROLES = [acl_to_wire(acl) for user in (ADMIN, "ann", "bob") for acl in Acl.for_role(user, "admin", name="*")]
@@ -19,8 +19,8 @@ DENY = [acl_to_wire(acl._replace(deny=True)) for acl in Acl.for_role("ann", "adm
 class Scene:
     """The queue `t` has one replica, on `home`. `controller` leads `__cluster`, and `third` does neither."""
 
-    def __init__(self):
-        world = founded()
+    def __init__(self, pace=FAST):
+        world = founded(pace=pace)
         self.world = world
         change_security(world, {"acls": ROLES})
         self.controller = next(one for one in world.nodes.values() if one.broker.cluster.takes_requests)

@@ -1,6 +1,7 @@
 """Small steps that focused tests share: a founded world, who leads, one batch, one fetch."""
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 from quorumlog.chaos.sim.cluster.node import SimNode
@@ -12,6 +13,10 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import encode_columns, header_for, seal
 
 FAST = Pace(tick_seconds=0.02, retention_check_seconds=0.2, produce_timeout_seconds=5.0)
+CALM = replace(FAST, tick_seconds=0.05)
+"""For scenarios that wait for seconds, whose cost is mostly idle ticks. An election timeout is at most a second."""
+IDLE = replace(FAST, tick_seconds=0.1)
+"""Cheaper still, for scenarios that are not about elections."""
 
 
 def founded(seed: int = 1, *, pace: Pace = FAST, make: Callable[..., World] = World) -> World:

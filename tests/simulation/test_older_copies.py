@@ -6,7 +6,7 @@ from quorumlog.chaos.sim.cluster.admission import Admission
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.storage.datadir.opened import NodeState
-from tests.simulation.scenes import acked, batch, leader, others, produce, replica_of, values_on, with_topic
+from tests.simulation.scenes import CALM, acked, batch, leader, others, produce, replica_of, values_on, with_topic
 
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
@@ -75,7 +75,7 @@ def test_an_older_copy_elects_nobody_either_after_it_was_started_and_stopped_alo
 
 
 def test_a_node_whose_damaged_database_was_replaced_by_a_copy_is_let_in() -> None:
-    world, _ = with_topic()
+    world, _ = with_topic(pace=CALM)
     node = leader(world)
     lossy = others(world, node)[0]
     for _ in range(100):
@@ -92,7 +92,7 @@ def test_a_node_whose_damaged_database_was_replaced_by_a_copy_is_let_in() -> Non
 
 
 def test_an_older_copy_that_has_voted_since_is_wiped() -> None:
-    world, _ = with_topic()
+    world, _ = with_topic(pace=CALM)
     lossy = others(world, leader(world))[0]
     copy = lossy.copy_disk()
     leader(world).crash()
@@ -110,7 +110,7 @@ def test_an_older_copy_that_has_voted_since_is_wiped() -> None:
 
 @pytest.mark.sweep(quick=0)
 def test_a_copy_from_before_an_admission_is_taken_in_again() -> None:
-    world, _ = with_topic()
+    world, _ = with_topic(pace=CALM)
     Admission(world)
     acked(world, produce(leader(world), batch([b"a"])))
     lossy = others(world, leader(world))[0]
@@ -131,7 +131,7 @@ def test_a_copy_from_before_an_admission_is_taken_in_again() -> None:
 
 @pytest.mark.sweep(quick=0)
 def test_a_cluster_goes_on_from_backups_that_were_made_while_it_was_stopped() -> None:
-    world, _ = with_topic()
+    world, _ = with_topic(pace=CALM)
     acked(world, produce(leader(world), batch([b"a"])))
     for node in world.nodes.values():
         node.stop()

@@ -20,6 +20,7 @@ from quorumlog.proto.errors import make_error
 from quorumlog.proto.messaging_pb2 import Message, PublishRequest
 from quorumlog.proto.murmur2 import partition_for_key
 from tests.simulation.scenes import (
+    CALM,
     answer,
     fetch,
     fetched,
@@ -143,7 +144,7 @@ def test_a_repeat_after_added_partitions_loses_nothing():
 def test_ids_expire_on_an_idle_partition(monkeypatch):
     monkeypatch.setattr(receipt_expiry, "ID_LIFETIME_SECONDS", 6)
     monkeypatch.setattr(receipt_expiry, "SAMPLE_SECONDS", 1)
-    world, _ = with_topic()
+    world, _ = with_topic(pace=CALM)
     published(world, world.nodes[1], request_of(b"a"))
     world.run(5)
     assert (published(world, world.nodes[2], request_of(b"a")), stored(world)) == (None, [b"a"])
@@ -188,7 +189,7 @@ def test_doctor_warns_while_ids_last_under_a_minute(monkeypatch):
     monkeypatch.setattr(receipt_expiry, "CLIENT_RETRY_SECONDS", 6)
     monkeypatch.setattr(receipt_expiry, "REPORT_SECONDS", 6)
     monkeypatch.setattr(receipt_expiry, "SAMPLE_SECONDS", 1)
-    world, _ = with_topic()
+    world, _ = with_topic(pace=CALM)
     node = leader(world)
 
     def publish_every(seconds, count):
@@ -264,7 +265,7 @@ def test_a_full_queue_refuses_new_requests_but_confirms_a_repeat():
 
 @pytest.mark.sweep(quick=0)
 def test_an_election_is_waited_out_and_a_node_that_is_cut_off_sends_its_client_away():
-    world, _ = with_topic()
+    world, _ = with_topic(pace=CALM)
     lone = leader(world)
     isolate(world, lone)
     began = world.clock.now()
@@ -301,7 +302,7 @@ PLACES = [(internal_producer.InternalProducer, step) for step in STEPS.split()]
 PLACES += [(LeaderCalls, "_attempt_after"), (LeaderCalls, "_finish"), (ProducerIds, "_allocate")]
 
 
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize(("place", "step"), PLACES)
 def test_an_exception_in_the_internal_producer_strands_no_later_write(place, step, monkeypatch):
     def fail(*_):

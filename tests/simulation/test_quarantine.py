@@ -7,7 +7,7 @@ import pytest
 from quorumlog.chaos.sim.cluster.admission import Admission
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.topics import create_topic
-from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.chaos.sim.cluster.world import Pace, World
 from quorumlog.node.broker.repair import quarantine
 from quorumlog.node.metadata import decisions
 from quorumlog.node.metadata.placing import reassigning
@@ -21,7 +21,7 @@ from quorumlog.proto import client_pb2 as pb
 from tests.simulation.helpers.disks import lose_identity
 from tests.simulation.helpers.moving import decider, drain, group_of, hosts, reassign, settled, written
 from tests.simulation.helpers.recovering import recover
-from tests.simulation.scenes import FAST, answer, leader, leaders, others, replica_of, restart, values_on
+from tests.simulation.scenes import CALM, FAST, answer, leader, leaders, others, replica_of, restart, values_on
 
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
@@ -34,10 +34,10 @@ def small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def scene(
-    replicas: int = 1, nodes: int = 3, configs: dict[str, str] | None = None
+    replicas: int = 1, nodes: int = 3, configs: dict[str, str] | None = None, pace: Pace = CALM
 ) -> tuple[World, SimNode, list[bytes]]:
     """A topic `t` with acknowledged records, and a node that has them."""
-    world = World(1, nodes=nodes, pace=FAST, groups_partitions=1)
+    world = World(1, nodes=nodes, pace=pace, groups_partitions=1)
     Admission(world)
     world.found()
     create_topic(world, "t", 1, configs, replicas=replicas)
@@ -259,7 +259,6 @@ def test_it_is_answered_although_the_group_moves_on_at_once() -> None:
     assert values_on(world, others(world, node)[0]) == values
 
 
-@pytest.mark.sweep(quick=0)
 def test_a_disk_that_fills_up_meanwhile_ends_it() -> None:
     world, node, _ = scene()
     lose_identity(world, node)
@@ -280,7 +279,6 @@ def test_records_behind_a_damaged_entry_are_kept_where_a_fold_stands_behind_it()
     assert values_on(world, node, start=10) == values[10:]
 
 
-@pytest.mark.sweep(quick=0)
 def test_it_is_told_of_damage_before_the_records_in_doubt() -> None:
     world, node, values = scene()
     lose_identity(world, node)
@@ -290,10 +288,10 @@ def test_it_is_told_of_damage_before_the_records_in_doubt() -> None:
     assert (told.first_offset_in_doubt, told.damaged_entries) == (len(values), 20)
 
 
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize("after_seconds", [0.03, 0.15, 0.4, 0.01, 0.05, 0.07, 0.1, 0.2, 0.25, 0.3])
 def test_a_power_cut_on_the_way_leaves_all_or_nothing(after_seconds: float) -> None:
-    world, node, values = scene()
+    world, node, values = scene(pace=FAST)
     lose_identity(world, node)
     recover(node, "t", accept_loss=True, from_quarantine=True)
     world.run(after_seconds)
@@ -306,7 +304,6 @@ def test_a_power_cut_on_the_way_leaves_all_or_nothing(after_seconds: float) -> N
     assert values_on(world, node) == values
 
 
-@pytest.mark.sweep(quick=0)
 def test_it_waits_while_the_database_pushes_back() -> None:
     world, node, values = scene()
     lose_identity(world, node)
@@ -318,7 +315,6 @@ def test_it_waits_while_the_database_pushes_back() -> None:
     assert values_on(world, node) == values
 
 
-@pytest.mark.sweep(quick=0)
 def test_nothing_is_left_of_a_topic_that_is_deleted_meanwhile() -> None:
     world, node, _ = scene()
     lose_identity(world, node)
@@ -332,7 +328,6 @@ def test_nothing_is_left_of_a_topic_that_is_deleted_meanwhile() -> None:
     assert not rows_of(node, group_id)
 
 
-@pytest.mark.sweep(quick=0)
 def test_a_second_operator_is_told_what_is_under_way() -> None:
     world, node, _ = scene()
     lose_identity(world, node)
@@ -363,7 +358,6 @@ def test_what_cannot_be_read_is_named_and_the_node_goes_on(row: MetaRow) -> None
     assert not world.counts["exits"]
 
 
-@pytest.mark.sweep(quick=0)
 def test_a_replica_that_cannot_be_salvaged_is_named_with_what_it_lacks() -> None:
     world, node, _ = scene()
     lose_identity(world, node)

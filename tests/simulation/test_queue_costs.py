@@ -15,7 +15,7 @@ from tests.simulation.amqp_client import AmqpClient
 from tests.simulation.helpers.amqp import CLOSE, NUMBERS, with_queue
 from tests.simulation.helpers.costs import calls_of
 from tests.simulation.helpers.queues import call, stats, transfer
-from tests.simulation.scenes import acked, batch, founded, leader, produce, replica_of
+from tests.simulation.scenes import IDLE, acked, batch, founded, leader, produce, replica_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
@@ -60,7 +60,7 @@ def test_a_delivery_visits_no_idle_consumer(monkeypatch, channel_limit):
 
 @pytest.mark.sweep(quick=0)
 def test_an_idle_connection_wakes_for_little_but_its_heartbeats(monkeypatch):
-    world, ticks = founded(), calls_of(monkeypatch, AmqpConnection, "_tick")
+    world, ticks = founded(pace=IDLE), calls_of(monkeypatch, AmqpConnection, "_tick")
     client = AmqpClient(world, world.nodes[1]).open(heartbeat=10)
     client.declare()
     client.consume()
@@ -98,7 +98,7 @@ def test_a_consumer_lists_what_it_holds_once_for_each_failover_and_in_steps(monk
     assert (stats(world).ready, stats(world).totals["acked"]) == (10, 50)
 
 
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize("in_transaction", [False, True])
 @pytest.mark.parametrize("crash_after", [4, None, 1, 9])
 def test_many_messages_are_settled_in_steps_and_no_faster_than_they_commit(monkeypatch, crash_after, in_transaction):
@@ -132,7 +132,6 @@ def test_many_messages_are_settled_in_steps_and_no_faster_than_they_commit(monke
     assert (max(in_flight), max(map(times.count, times))) == (5, 10)
 
 
-@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("closes", [False, True])
 def test_messages_that_return_in_steps_keep_their_order_for_a_single_active_consumer(monkeypatch, closes):
     monkeypatch.setattr(subscription, "SETTLEMENTS_MAX", 5)

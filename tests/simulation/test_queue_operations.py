@@ -14,7 +14,7 @@ from tests.simulation.helpers.queues import CONTEXT, Worker, call, send, small, 
 from tests.simulation.helpers.recovering import recovered
 from tests.simulation.helpers.scheduling import set_clocks
 from tests.simulation.helpers.topics import controller
-from tests.simulation.scenes import founded, leader, others, replica_of
+from tests.simulation.scenes import CALM, founded, leader, others, replica_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
@@ -50,7 +50,7 @@ def test_single_letters_leave_and_the_others_outlast_a_failover():
         request = pb.RedriveQueueRequest(queue="t.dead", single=True, offset=offset, **options)
         return call(world, leader(world, topic="t.dead"), "redrive_queue", request)
 
-    kill(world := with_queue(founded(), max_length=1), b"a", b"b", b"c", b"d", b"e")
+    kill(world := with_queue(founded(pace=CALM), max_length=1), b"a", b"b", b"c", b"d", b"e")
     assert [take(3, discard=True).moved, take(3, discard=True).moved, take(1, to="t").moved] == [1, 0, 1]
     assert take(2, to="t").failure.code == pb.QUEUE_FULL
     assert take(0).error.code == redrive(world, discard=True).error.code == pb.INVALID_REQUEST
@@ -104,7 +104,7 @@ def test_dead_letters_whose_records_have_expired_can_be_copied():
 def test_the_doctor_names_a_missing_worker_a_full_table_and_the_message_that_pins_the_log(own_topic, monkeypatch):
     monkeypatch.setattr(queue_findings, "PINNED_BYTES_MIN", 1000)
     monkeypatch.setattr(capacity, "OPEN_MAX", 8)
-    world = with_queue(founded()) if own_topic else attached(**{"retention.ms": "60000"})
+    world = with_queue(founded(pace=CALM)) if own_topic else attached(**{"retention.ms": "60000"})
     send(world, *[b"x" * 300] * 9)
     assert findings(world) == ""
     set_clocks(world, 3600)
@@ -141,7 +141,7 @@ def test_the_doctor_reports_lost_state():
 
 def test_acks_free_a_full_disk_and_dead_letters_beyond_the_reserve_wait_for_space(monkeypatch):
     monkeypatch.setattr(exemptions, "RESERVE_SHARE", 1 << 40)
-    send(world := with_queue(founded()), *[b"x" * 1000] * 20)
+    send(world := with_queue(founded(pace=CALM)), *[b"x" * 1000] * 20)
     for node in world.nodes.values():
         find(world, node, full=True)
     work(world, worker := Worker(world, 1, 20), seconds=1)
@@ -176,7 +176,7 @@ def test_an_ack_from_before_an_unsafe_recovery_spares_the_new_message_at_its_off
 
 @pytest.mark.sweep(quick=0)
 def test_a_queue_goes_on_after_a_recovery_from_a_snapshot_without_the_later_acks():
-    world = with_queue(founded())
+    world = with_queue(founded(pace=CALM))
     (survivor := others(world, leader(world))[0]).crash()
     send(world, *[b"x" * 600] * 5)
     world.run(2)

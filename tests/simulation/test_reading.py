@@ -54,7 +54,6 @@ def test_a_subscription_at_a_replica_that_is_cut_off_is_told_so(offset: int) -> 
     assert len(got) == 1, "it is told once"
 
 
-@pytest.mark.sweep(quick=0)
 def test_a_subscription_without_credit_does_not_take_two_short_interruptions_for_a_long_one() -> None:
     world, _ = with_topic(partitions=2, pace=Pace())
     for partition in range(2):
@@ -215,7 +214,6 @@ def test_nothing_above_the_high_watermark_is_read() -> None:
     assert [record.value for record in fetched(world, responses).rows.records] == [b"a"]
 
 
-@pytest.mark.sweep(quick=0)
 def test_a_subscription_whose_position_comes_into_range_during_the_proof_goes_on() -> None:
     world, _ = with_topic()
     node = leader(world)

@@ -38,6 +38,7 @@ from tests.simulation.helpers.recovering import (
     with_a_stray,
 )
 from tests.simulation.scenes import (
+    CALM,
     acked,
     answer,
     batch,
@@ -80,7 +81,7 @@ def reunited(world: World) -> None:
 
 
 def test_it_is_told_first_what_may_be_gone() -> None:
-    world, survivor = left_alone()
+    world, survivor = left_alone(pace=CALM)
     (told,) = recover(survivor, "t", accept_loss=False)
     assert told.from_node_id == survivor.node_id
     assert told.first_offset_in_doubt == 2
@@ -111,7 +112,7 @@ def test_a_stopped_replica_is_no_source_until_it_runs_again(error, monkeypatch) 
 
 
 def test_a_replica_tells_the_term_of_its_last_entry_for_the_choice_among_several() -> None:
-    _, survivor = left_alone()
+    _, survivor = left_alone(pace=CALM)
     assert survivor.broker is not None
     (told,) = (one for one in survivor.broker.parts.reporting.status().replicas if one.topic == "t")
     assert told.last_term == replica_of(survivor).log.term(LogIndex(told.last_index)) != 0
@@ -119,7 +120,7 @@ def test_a_replica_tells_the_term_of_its_last_entry_for_the_choice_among_several
 
 @pytest.mark.parametrize("in_flight", [False, True])
 def test_a_producer_goes_on_although_some_of_its_records_were_given_up(in_flight: bool) -> None:
-    world, _ = with_topic(make=SMALL)
+    world, _ = with_topic(make=SMALL, pace=CALM)
     producer = SimProducer(world)
 
     def send(*values: bytes) -> None:
@@ -147,7 +148,7 @@ def test_a_producer_goes_on_although_some_of_its_records_were_given_up(in_flight
 
 
 def test_a_group_goes_on_from_one_replica_and_spreads_again() -> None:
-    world, survivor = left_alone()
+    world, survivor = left_alone(pace=CALM)
     recovered(world, survivor, "__cluster")
     for partition in range(16):
         recovered(world, survivor, "__groups", partition)
@@ -196,7 +197,6 @@ def test_whoever_comes_back_to_a_recovered_group_votes_although_another_is_still
     world.run_until(lambda: len(replica_of(node).voters) == 3, 10.0, "it does not spread")
 
 
-@pytest.mark.sweep(quick=0)
 def test_whoever_comes_back_to_a_recovered_group_votes_although_another_is_full() -> None:
     world = larger_world(5)
     settled(world)
@@ -213,7 +213,6 @@ def test_whoever_comes_back_to_a_recovered_group_votes_although_another_is_full(
     assert full.node_id not in replica_of(node).members
 
 
-@pytest.mark.sweep(quick=0)
 def test_the_doctor_tells_of_a_recovered_group_that_takes_records_on_fewer_disks() -> None:
     world, node, back, gone = recovered_beside_two_that_are_down()
     assert node.broker is not None
@@ -227,7 +226,7 @@ def test_the_doctor_tells_of_a_recovered_group_that_takes_records_on_fewer_disks
 
 
 def test_the_metadata_group_and_a_partition_are_recovered_in_one_turn() -> None:
-    world, survivor = left_alone()
+    world, survivor = left_alone(pace=CALM)
     answers = [recover(survivor, topic, accept_loss=True) for topic in ("__cluster", "t")]
     assert not any(answer(world, one).HasField("error") for one in answers)
     assert leader(world) is survivor
@@ -243,10 +242,9 @@ def test_a_topic_that_is_made_right_after_a_recovery_goes_where_it_can_be_led() 
     assert {leader(world, partition, "later") for partition in range(3)} == {survivor}
 
 
-@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("lost", [1, 40])
 def test_whoever_has_what_was_given_up_takes_over_what_the_group_went_on_with(lost: int) -> None:
-    world, _ = with_topic(make=SMALL)
+    world, _ = with_topic(make=SMALL, pace=CALM)
     acked(world, produce(leader(world), batch([b"a"])))
     survivor = survivor_that_lacks(world, lost)
     acked(world, produce(survivor, batch([b"new"])))
@@ -267,7 +265,7 @@ def test_whoever_has_what_was_given_up_takes_over_what_the_group_went_on_with(lo
 @pytest.mark.sweep(quick=0)
 def test_no_state_of_what_was_given_up_comes_back_with_a_salvage() -> None:
     """The table that is lost had said that it is deleted."""
-    world, _ = with_topic(make=SMALL)
+    world, _ = with_topic(make=SMALL, pace=CALM)
     survivor = survivor_that_lacks(world, 3)
     one = others(world, survivor)[0]
     one.start()
@@ -294,7 +292,7 @@ def test_no_state_of_what_was_given_up_comes_back_with_a_salvage() -> None:
 @pytest.mark.parametrize("made", [0, 40])
 def test_whoever_has_what_was_given_up_takes_over_a_log_that_was_cut_since(made: int) -> None:
     """It has an entry where that log begins now, or has none there."""
-    world, _ = with_topic(make=SMALL)
+    world, _ = with_topic(make=SMALL, pace=CALM)
     survivor = survivor_that_lacks(world, 20)
     for number in range(made):
         create_topic(world, f"new{number}", 1, replicas=1)
@@ -313,7 +311,7 @@ def test_whoever_has_what_was_given_up_takes_over_a_log_that_was_cut_since(made:
 
 
 def test_voters_left_behind_elect_nobody_once_they_have_heard_of_the_recovery() -> None:
-    world, _ = with_topic(make=SMALL)
+    world, _ = with_topic(make=SMALL, pace=CALM)
     survivor = survivor_that_lacks(world, 1)
     acked(world, produce(survivor, batch([b"new"])))
     left_behind = others(world, survivor)
@@ -332,7 +330,7 @@ def test_voters_left_behind_elect_nobody_once_they_have_heard_of_the_recovery() 
 
 @pytest.mark.sweep(quick=0)
 def test_whoever_has_an_entry_of_a_recovered_group_knows_who_votes() -> None:
-    world, survivor = left_alone()
+    world, survivor = left_alone(pace=CALM)
     recovered(world, survivor, "__cluster")
     recovered(world, survivor, "t")
     for _ in range(4):  # as much as takes several messages
@@ -348,7 +346,7 @@ def test_whoever_has_an_entry_of_a_recovered_group_knows_who_votes() -> None:
 
 
 def test_what_voters_took_without_having_heard_of_the_recovery_is_given_up() -> None:
-    world, _ = with_topic(make=SMALL)
+    world, _ = with_topic(make=SMALL, pace=CALM)
     survivor = survivor_that_lacks(world, 1)
     acked(world, produce(survivor, batch([b"new"])))
     survivor.crash()
@@ -364,7 +362,7 @@ def test_what_voters_took_without_having_heard_of_the_recovery_is_given_up() -> 
 
 @pytest.mark.parametrize("folded", [False, True])
 def test_a_group_goes_on_from_before_an_entry_that_nobody_can_mend(folded: bool) -> None:
-    world, _ = with_topic(make=SMALL)
+    world, _ = with_topic(make=SMALL, pace=CALM)
     survivor = others(world, leader(world))[0]
     for value in (b"a", b"b", b"c"):
         acked(world, produce(leader(world), batch([value])))
@@ -395,7 +393,7 @@ def test_a_group_goes_on_from_before_an_entry_that_nobody_can_mend(folded: bool)
 
 
 def test_no_state_is_left_of_what_a_recovery_cuts_off() -> None:
-    world, _ = with_topic(make=SMALL)
+    world, _ = with_topic(make=SMALL, pace=CALM)
     acked(world, produce(leader(world), batch([b"a"])))
     acked(world, produce(leader(world), batch([b"b"])))
     world.run(0.5)
@@ -417,7 +415,7 @@ def test_no_state_is_left_of_what_a_recovery_cuts_off() -> None:
 
 
 def test_a_metadata_group_that_lost_its_end_makes_topics_that_can_be_led() -> None:
-    world, _ = with_topic(make=SMALL)
+    world, _ = with_topic(make=SMALL, pace=CALM)
     survivor = others(world, leader(world))[0]
     world.run(0.5)
     assert survivor.broker is not None
@@ -447,7 +445,7 @@ def entries(node: SimNode) -> list[bytes]:
 
 
 def test_a_recovered_metadata_group_gives_out_no_id_again() -> None:
-    world, survivor = left_alone()
+    world, survivor = left_alone(pace=CALM)
     assert survivor.broker is not None
     before = survivor.broker.catalogue.next_group_id
     recovered(world, survivor, "__cluster")
@@ -459,7 +457,7 @@ def test_a_recovered_metadata_group_gives_out_no_id_again() -> None:
 
 
 def test_what_a_recovered_metadata_group_tells_is_newer_than_what_clients_know() -> None:
-    world, survivor = left_alone()
+    world, survivor = left_alone(pace=CALM)
     assert survivor.broker is not None
     known = survivor.broker.catalogue.catalogue_version
     recovered(world, survivor, "__cluster")
@@ -467,7 +465,7 @@ def test_what_a_recovered_metadata_group_tells_is_newer_than_what_clients_know()
 
 
 def test_a_recovered_group_that_stops_before_it_leads_still_says_so_in_its_log() -> None:
-    world, survivor = left_alone()
+    world, survivor = left_alone(pace=CALM)
     assert survivor.broker is not None
     before = survivor.broker.catalogue.next_group_id
     replicas, group_ids = survivor.broker.multi.replicas, {CLUSTER_GROUP_ID, replica_of(survivor).group_id}
@@ -485,7 +483,7 @@ def test_a_recovered_group_that_stops_before_it_leads_still_says_so_in_its_log()
 
 
 def test_whoever_asks_a_recovered_metadata_group_at_once_gets_no_id_again() -> None:
-    world, survivor = left_alone()
+    world, survivor = left_alone(pace=CALM)
     assert survivor.broker is not None
     recover(survivor, "__cluster", accept_loss=True)
     cluster = survivor.broker.cluster
@@ -496,9 +494,8 @@ def test_whoever_asks_a_recovered_metadata_group_at_once_gets_no_id_again() -> N
     assert answer(world, answers).producer_id > IDS_SKIPPED_MIN
 
 
-@pytest.mark.sweep(quick=0)
 def test_a_recovered_metadata_group_is_the_same_everywhere() -> None:
-    world, survivor = left_alone(producer_ids=1000)
+    world, survivor = left_alone(producer_ids=1000, pace=CALM)
     recovered(world, survivor, "__cluster")
     for one in others(world, survivor):
         one.start()
@@ -519,7 +516,7 @@ def test_a_group_that_has_a_leader_is_left_alone() -> None:
 
 
 def test_a_replica_with_damage_among_what_it_has_applied_goes_on_by_its_state() -> None:
-    world, survivor = left_alone()
+    world, survivor = left_alone(pace=CALM)
     replica = replica_of(survivor)
     flip(survivor, replica.group_id, replica.raft.applied - 1)
     recovered(world, survivor, "__cluster")
@@ -528,7 +525,6 @@ def test_a_replica_with_damage_among_what_it_has_applied_goes_on_by_its_state() 
     acked(world, produce(survivor, batch([b"c"])))
 
 
-@pytest.mark.sweep(quick=0)
 def test_the_only_replica_of_a_trimmed_log_is_recovered_from_what_was_salvaged_without_folds(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -556,10 +552,9 @@ def begins_cluster_anew(node: SimNode) -> bool:
     return replica is not None and not replica.counting
 
 
-@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("restarted", [False, True])
 def test_a_topic_that_was_made_before_the_others_are_back_is_led(restarted: bool) -> None:
-    world, _ = with_topic(make=SMALL)
+    world, _ = with_topic(make=SMALL, pace=CALM)
     survivor = survivor_that_lacks(world, 1)
     create_topic(world, "later", 1)
     for one in others(world, survivor):
@@ -670,7 +665,6 @@ def test_a_replica_of_a_wish_that_is_forgotten_goes_where_its_group_was_recovere
     assert sorted(hosts(world)) == sorted(before)
 
 
-@pytest.mark.sweep(quick=0)
 def test_a_replica_that_was_recovered_outlives_a_restart_wherever_the_recovered_catalogue_has_the_group() -> None:
     world = larger_world(6)
     settled(world)
@@ -690,7 +684,7 @@ def test_a_learner_goes_on_with_the_group_though_its_leader_died_without_a_word(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(Reassigner, "_promote_one", lambda *_: None)  # its leader dies before that
-    world, survivor = left_alone()
+    world, survivor = left_alone(pace=CALM)
     recovered(world, survivor, "__cluster")
     recovered(world, survivor, "t")
     learner = others(world, survivor)[0]
@@ -704,7 +698,7 @@ def test_a_learner_goes_on_with_the_group_though_its_leader_died_without_a_word(
 
 
 def test_the_power_may_go_before_a_recovery_is_durable(monkeypatch: pytest.MonkeyPatch) -> None:
-    world, survivor = left_alone()
+    world, survivor = left_alone(pace=CALM)
     survivor.hold_syncs()
     recover(survivor, "t", accept_loss=True)
     world.run(1.0)
@@ -718,9 +712,8 @@ def test_the_power_may_go_before_a_recovery_is_durable(monkeypatch: pytest.Monke
     assert values_on(world, leader(world)) == [b"a", b"b"], "the group is whole, as if nobody had asked"
 
 
-@pytest.mark.sweep(quick=0)
 def test_what_was_carried_out_of_the_old_catalogue_is_not_taken_for_the_new_one() -> None:
-    world, _ = with_topic(make=SMALL)
+    world, _ = with_topic(make=SMALL, pace=CALM)
     survivor = others(world, decider(world))[0]
     world.run(1.0)
     survivor.crash()
@@ -740,7 +733,7 @@ def test_what_was_carried_out_of_the_old_catalogue_is_not_taken_for_the_new_one(
 
 
 def test_the_only_replica_of_a_partition_goes_on_behind_an_entry_that_nobody_can_mend() -> None:
-    world = founded(make=SMALL)
+    world = founded(make=SMALL, pace=CALM)
     create_topic(world, "t", 1, replicas=1)
     node = leader(world)
     for number in range(12):
@@ -756,7 +749,7 @@ def test_the_only_replica_of_a_partition_goes_on_behind_an_entry_that_nobody_can
 
 
 def test_nothing_is_recovered_from_a_metadata_group_that_holds_nothing() -> None:
-    world, survivor = left_alone()
+    world, survivor = left_alone(pace=CALM)
     survivor.crash()
     assert survivor.database.storage is not None
     for row in (MetaRow.PREFIX, MetaRow.LAST):
@@ -788,7 +781,6 @@ def test_a_group_recovered_before_it_had_settled_once_gets_other_replicas() -> N
     world.run_until(lambda: len(replica_of(survivor).voters) == 3, 60.0, "it keeps one voter")
 
 
-@pytest.mark.sweep(quick=0)
 def test_a_learner_of_a_wish_that_is_forgotten_goes() -> None:
     world = larger_world(3)
     settled(world)
@@ -814,7 +806,7 @@ def test_a_learner_of_a_wish_that_is_forgotten_goes() -> None:
 
 def with_a_forgotten_topic() -> tuple[World, SimNode, int]:
     """A node with a replica of the topic `late`, which the recovered catalogue has never heard of, and its group."""
-    world = founded(make=SMALL)
+    world = founded(make=SMALL, pace=CALM)
     world.run(1.0)
     node = decider(world)
     behind = others(world, node)[0]
@@ -855,7 +847,7 @@ def test_a_replica_of_a_forgotten_topic_is_not_recovered_in_the_place_of_a_later
 
 
 def test_the_metadata_group_is_not_recovered_from_a_replica_that_ends_before_its_own_admission() -> None:
-    world, _ = with_topic(make=SMALL)
+    world, _ = with_topic(make=SMALL, pace=CALM)
     Admission(world)
     node = others(world, decider(world))[0]
     node.crash()
@@ -877,7 +869,7 @@ def test_the_metadata_group_is_not_recovered_from_a_replica_that_ends_before_its
 
 def with_a_missed_admission() -> tuple[World, SimNode, SimNode]:
     """The only node that runs, and one of whose admission it has never heard."""
-    world = founded(make=SMALL)
+    world = founded(make=SMALL, pace=CALM)
     Admission(world)
     world.run(1.0)
     behind = others(world, decider(world))[0]
@@ -927,7 +919,7 @@ def test_a_second_recovery_from_the_node_that_the_first_one_forgot_stands() -> N
 
 
 def test_records_that_only_a_forgotten_node_has_are_saved_by_recovering_from_it() -> None:
-    world, _ = with_topic(make=SMALL)
+    world, _ = with_topic(make=SMALL, pace=CALM)
     Admission(world)
     settled(world)
     behind = others(world, decider(world))[0]
@@ -970,7 +962,7 @@ def test_a_node_admitted_after_a_recovery_is_not_taken_for_a_removed_one_by_thos
 
 
 def test_a_recovered_state_is_copied_although_an_entry_on_the_way_to_it_goes_bad() -> None:
-    world, survivor = left_alone()
+    world, survivor = left_alone(pace=CALM)
     recovered(world, survivor, "__groups")
     replica = replica_of(survivor, topic="__groups")
     replica.log._tail.trim(0)
@@ -981,7 +973,7 @@ def test_a_recovered_state_is_copied_although_an_entry_on_the_way_to_it_goes_bad
 
 @pytest.mark.sweep(quick=0)
 def test_an_empty_replica_that_a_forgotten_wish_has_placed_goes_once_its_group_has_settled() -> None:
-    world, stray = with_a_stray()
+    world, stray = with_a_stray(pace=CALM)
     world.start_all()
     settled(world)
     assert stray.node_id not in hosts(world)
@@ -1010,7 +1002,7 @@ def test_a_later_recovery_counts_on_above_one_that_was_made_twice() -> None:
 
 
 def test_a_partition_of_which_no_copy_is_left_goes_on_empty_as_the_doctor_says() -> None:
-    world = founded(make=SMALL)
+    world = founded(make=SMALL, pace=CALM)
     Admission(world)
     create_topic(world, "t", 1, replicas=1)
     settled(world)
@@ -1033,7 +1025,7 @@ def test_a_partition_of_which_no_copy_is_left_goes_on_empty_as_the_doctor_says()
 
 @pytest.mark.sweep(quick=0)
 def test_a_replica_that_waits_in_vain_for_what_is_on_a_dead_node_says_so() -> None:
-    world = founded(make=SMALL)
+    world = founded(make=SMALL, pace=CALM)
     create_topic(world, "t", 1, replicas=1)
     settled(world)
     node = leader(world)
@@ -1052,10 +1044,10 @@ def test_a_replica_that_waits_in_vain_for_what_is_on_a_dead_node_says_so() -> No
     assert not other.broker.parts.reporting.status().findings
 
 
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("since", [3, 0, 1])
 def test_whoever_has_read_what_a_partition_had_before_it_went_on_empty_is_told_so(since: int) -> None:
-    world = founded(make=SMALL)
+    world = founded(make=SMALL, pace=CALM)
     create_topic(world, "t", 1, replicas=1)
     settled(world)
     node = leader(world)
@@ -1076,7 +1068,7 @@ def test_whoever_has_read_what_a_partition_had_before_it_went_on_empty_is_told_s
 
 @pytest.mark.sweep(quick=0)
 def test_a_replica_is_recovered_whose_last_entry_was_not_salvaged_and_whose_ends_were_lost_since() -> None:
-    world = founded(make=SMALL)
+    world = founded(make=SMALL, pace=CALM)
     create_topic(world, "t", 1, replicas=1)
     node = leader(world)
     for value in (b"a", b"b"):
@@ -1100,7 +1092,7 @@ def test_a_replica_is_recovered_whose_last_entry_was_not_salvaged_and_whose_ends
 def test_a_partition_goes_on_empty_whose_nodes_were_all_wiped_before_its_first_commit_was_known(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    world = founded(make=SMALL)
+    world = founded(make=SMALL, pace=CALM)
     Admission(world)
     with monkeypatch.context() as patched:
         patched.setattr(Reassigner, "_report", lambda *_: None)
@@ -1120,7 +1112,7 @@ def test_a_partition_goes_on_empty_whose_nodes_were_all_wiped_before_its_first_c
 
 @pytest.mark.sweep(quick=0)
 def test_a_node_tells_whom_it_has_heard_too_lately_to_be_given_up() -> None:
-    world = founded(make=SMALL)
+    world = founded(make=SMALL, pace=CALM)
     survivor, restarting, gone = world.nodes.values()
     assert survivor.broker is not None
     gone.crash()

@@ -25,7 +25,6 @@ from tests.simulation.scenes import (
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
-@pytest.mark.sweep(quick=0)
 def test_the_later_of_two_recoveries_that_do_not_know_of_each_other_stands() -> None:
     world, _ = with_topic(pace=Pace())
     first = survivor_that_lacks(world, 1)

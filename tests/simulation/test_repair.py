@@ -31,6 +31,7 @@ from tests.simulation.helpers.moving import (
     world_of,
 )
 from tests.simulation.scenes import (
+    CALM,
     FAST,
     acked,
     answer,
@@ -59,7 +60,7 @@ def in_repair(node: SimNode) -> list[int]:
 
 @pytest.mark.main_path
 def test_a_node_that_lost_its_database_is_whole_again_without_a_hand() -> None:
-    world, _ = with_topic(partitions=2)
+    world, _ = with_topic(partitions=2, pace=CALM)
     node = leader(world)
     acked(world, produce(node, batch([b"a"])))
     lossy, third = others(world, node)
@@ -89,7 +90,7 @@ def told_of_repair(node: SimNode) -> list[str]:
 def test_a_repair_that_is_over_is_not_told_again_for_a_new_replica_that_waits(
     monkeypatch: pytest.MonkeyPatch, restarted: bool
 ) -> None:
-    world = world_of(4)
+    world = world_of(4, pace=CALM)
     settled(world)
     holders = group_of(world).replicas
     (lossy,) = (node for node in world.nodes.values() if node.node_id not in holders)
@@ -112,7 +113,7 @@ def test_a_repair_that_is_over_is_not_told_again_for_a_new_replica_that_waits(
 
 @pytest.mark.sweep(quick=0)
 def test_a_replica_that_came_later_and_has_voted_is_told_of_while_it_is_in_repair() -> None:
-    world = world_of(4)
+    world = world_of(4, pace=CALM)
     settled(world)
     (lossy,) = (node for node in world.nodes.values() if node.node_id not in group_of(world).replicas)
     source = leader(world)
@@ -125,7 +126,7 @@ def test_a_replica_that_came_later_and_has_voted_is_told_of_while_it_is_in_repai
 
 
 def test_what_it_takes_before_that_is_durable_makes_no_majority() -> None:
-    world, _ = with_topic()
+    world, _ = with_topic(pace=CALM)
     world.run(1.0)  # every replica has promised something
     node = leader(world)
     acked(world, produce(node, batch([b"a"])))
@@ -139,9 +140,8 @@ def test_what_it_takes_before_that_is_durable_makes_no_majority() -> None:
     assert in_repair(lossy) == sorted(lossy.broker.multi.replicas)  # type: ignore[union-attr]
 
 
-@pytest.mark.sweep(quick=0)
 def test_a_restart_in_the_middle_begins_with_a_nonce_of_its_own() -> None:
-    world, _ = with_topic()
+    world, _ = with_topic(pace=CALM)
     node = leader(world)
     acked(world, produce(node, batch([b"a"])))
     lossy, _ = others(world, node)
@@ -157,7 +157,7 @@ def test_a_restart_in_the_middle_begins_with_a_nonce_of_its_own() -> None:
 
 
 def test_without_a_majority_of_whole_voters_a_replica_stays_in_repair() -> None:
-    world, _ = with_topic()
+    world, _ = with_topic(pace=CALM)
     world.run(1.0)  # every replica has promised something
     node = leader(world)
     acked(world, produce(node, batch([b"a"])))
@@ -172,9 +172,8 @@ def test_without_a_majority_of_whole_voters_a_replica_stays_in_repair() -> None:
     assert values_on(world, lossy) == [b"a"]
 
 
-@pytest.mark.sweep(quick=0)
 def test_it_tells_operators_in_a_word_for_all_its_replicas() -> None:
-    world, _ = with_topic(partitions=2)
+    world, _ = with_topic(partitions=2, pace=CALM)
     world.run(1.0)  # every replica has promised something
     lossy = others(world, leader(world))[0]
     lose_database(lossy, disk_hangs=True)
@@ -191,7 +190,7 @@ def test_it_tells_operators_in_a_word_for_all_its_replicas() -> None:
 
 @pytest.mark.sweep(quick=0)
 def test_a_topic_that_is_made_meanwhile_does_without_it_where_others_have_room() -> None:
-    world, _ = with_topic()
+    world, _ = with_topic(pace=CALM)
     # Not the leader of `__cluster`: with a disk that hangs it could tell the next one nothing of its repair.
     lossy = next(node for node in others(world, leader(world)) if node is not decider(world))
     lose_database(lossy, disk_hangs=True)
@@ -242,7 +241,7 @@ def test_a_topic_is_led_that_was_made_while_half_its_nodes_lost_their_databases(
 @pytest.mark.sweep(quick=0)
 def test_leadership_is_not_offered_to_it(monkeypatch: pytest.MonkeyPatch) -> None:
     """An offer stops the writes of a group for an election timeout, and a replica in repair never takes it."""
-    world, _ = with_topic()
+    world, _ = with_topic(pace=CALM)
     first = leader(world)
     assert first.broker is not None
     group_id = replica_of(first).group_id
@@ -343,7 +342,7 @@ def test_a_salvaged_replica_votes_as_its_group_does_though_what_says_so_is_of_an
 @pytest.mark.sweep(quick=0)
 def test_a_salvaged_replica_knows_who_votes_when_its_log_was_cut_since(monkeypatch: pytest.MonkeyPatch) -> None:
     snapshot_often(monkeypatch)
-    world = founded()
+    world = founded(pace=CALM)
     create_topic(world, "t", 1, replicas=1, configs={"retention.bytes": "3000", "max.message.bytes": "900"})
     node = leader(world)
     for _ in range(10):
@@ -364,7 +363,7 @@ def test_a_salvaged_replica_knows_who_votes_when_its_log_was_cut_since(monkeypat
 
 
 def test_a_replica_whose_rows_and_votes_are_lost_begins_anew_until_others_are_heard() -> None:
-    world, _ = with_topic()
+    world, _ = with_topic(pace=CALM)
     acked(world, produce(leader(world), batch([b"a"])))
     world.run(0.5)
     node = others(world, leader(world))[0]
@@ -424,7 +423,7 @@ def leaderless(world: World) -> list[str]:
 
 @pytest.mark.sweep(quick=0)
 def test_operators_hear_of_groups_that_elect_nobody_and_not_of_elections() -> None:
-    world, _ = with_topic(make=partial(World, nodes=4))
+    world, _ = with_topic(make=partial(World, nodes=4), pace=CALM)
     world.run(2.0)
     drain(world, leader(world).node_id)
     for _ in range(100):

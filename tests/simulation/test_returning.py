@@ -8,7 +8,7 @@ from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.raft import NodeId
 from tests.simulation.helpers.moving import decider, group_of, reassign, settled, world_of
-from tests.simulation.scenes import acked, batch, leader, produce, replica_of
+from tests.simulation.scenes import CALM, acked, batch, leader, produce, replica_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
@@ -17,7 +17,7 @@ def taken_back() -> tuple[World, SimNode, SimNode, SimNode]:
     """The leader of a group of three, and two others, the second of which has not heard that it was out of the group
     and is in it again: it does not hear the leader of the metadata group.
     """
-    world = world_of(5)
+    world = world_of(5, pace=CALM)
     settled(world)
     deciding = decider(world)
     first, *rest = [node_id for node_id in world.nodes if node_id != deciding.node_id]
@@ -73,7 +73,7 @@ def test_it_goes_when_it_is_sent_away_for_good() -> None:
 
 @pytest.mark.sweep(quick=0)
 def test_a_leader_that_has_not_heard_of_the_wish_does_not_move_its_group_back() -> None:
-    world = world_of(5)
+    world = world_of(5, pace=CALM)
     settled(world)
     deciding = decider(world)
     first, second, third, spare = [node_id for node_id in world.nodes if node_id != deciding.node_id]

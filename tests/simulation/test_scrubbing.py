@@ -126,7 +126,6 @@ def test_the_rate_is_honoured() -> None:
     assert wanted > 3.0, "else this says nothing"
 
 
-@pytest.mark.sweep(quick=0)
 def test_an_entry_that_goes_bad_again_is_mended_although_the_batch_that_mended_it_is_still_around() -> None:
     world, node = filled()
     one = others(world, node)[0]

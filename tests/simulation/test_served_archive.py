@@ -27,7 +27,7 @@ from tests.simulation.helpers.archive import EPOCH_MS, FAULTS, ID, with_archive
 from tests.simulation.helpers.findings import reported
 from tests.simulation.helpers.losses import preview
 from tests.simulation.helpers.unread import HOUR_SECONDS, RETENTION_SECONDS, commit, group_names, log_start
-from tests.simulation.scenes import answer, leader, leaders, others, replica_of, restart
+from tests.simulation.scenes import FAST, answer, leader, leaders, others, replica_of, restart
 from tests.simulation.share_client import ShareClient
 
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
@@ -106,7 +106,7 @@ class Replayer:
 @pytest.mark.parametrize("seed", range(30))
 def test_readers_skip_nothing_while_the_store_fails_and_trims_overtake_them(tmp_path, seed):
     rng = random.Random(seed)
-    world = with_archive(tmp_path, seed, partitions=2)
+    world = with_archive(tmp_path, seed, partitions=2, pace=FAST)
     world.store_seconds = rng.choice([0.01, 0.4])
     readers = [Replayer(world, rng, number % 2) for number in range(12)]
     for _ in range(40):

@@ -37,7 +37,7 @@ from quorumlog.tools.diagnosis.outline import Outline
 from tests.simulation.helpers.kafka import alter_queue, at_coordinator, join, send, started
 from tests.simulation.helpers.scheduling import call
 from tests.simulation.helpers.security import change_security
-from tests.simulation.scenes import acked, answer, batch, isolate, leader, produce, restart, values_on, with_topic
+from tests.simulation.scenes import IDLE, acked, answer, batch, isolate, leader, produce, restart, values_on, with_topic
 from tests.simulation.share_client import GROUP, ShareClient
 
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
@@ -210,7 +210,7 @@ def test_a_member_that_joins_without_an_id_is_given_one():
 def rdkafka_member(monkeypatch):
     endpoints = dict.fromkeys((1, 2, 3), ListenerEndpoint("host", 9092, None))
     monkeypatch.setattr("quorumlog.node.listeners.kafka.call.live_endpoints", lambda *_: endpoints)
-    _, member, _, _ = started()
+    _, member, _, _ = started(pace=IDLE)
     member.call("ApiVersions", client_software_name="librdkafka", client_software_version="1")
     return member, [{"topic_id": member.topic.topic_id, "name": None}]
 
@@ -306,7 +306,7 @@ def dispatcher_of(client):
 
 @pytest.mark.sweep(quick=0)
 def test_fetches_skip_an_empty_partition_until_it_has_records_or_another_leader(monkeypatch):
-    world, _, a, b = started(configs={})
+    world, _, a, b = started(configs={}, pace=IDLE)
     assert a.fetch() == b.fetch() == []
     with monkeypatch.context() as patch:
         patch.delattr(ShareSession, "ask")
@@ -426,7 +426,7 @@ def test_idle_groups_and_queues_without_a_group_expire_unless_they_have_a_backlo
     monkeypatch.setattr(service, "SWEEP_SECONDS", 0.5)
     short = partial(GroupSettings, hour_seconds=1, retention_seconds=3, is_retention_set=True)
     monkeypatch.setattr("tests.simulation.scenes.GroupSettings", short)
-    world, admin, _, _ = started()
+    world, admin, _, _ = started(pace=IDLE)
     join(at_coordinator(world, "idle")).heartbeat(-1)  # it starts at the earliest record
     for group, offset in ("restored", 6), ("behind", 5):
         restored = ShareGroupRequest(group=group, topic_id=admin.topic.topic_id, start_offsets=[offset])
@@ -467,7 +467,7 @@ def test_reading_needs_the_topic_also_while_a_fetch_waits_and_dead_letters_are_n
     def acl(user, operation, kind, name):
         return pb.Acl(principal=user, operation=operation, resource_type=kind, name=name)
 
-    world, _ = with_topic()
+    world, _ = with_topic(pace=IDLE)
     read, write = acl("u", "read", "topic", "t"), acl("v", "all", "topic", "dlq")
     acls = [read, acl("v", "describe", "topic", "t"), *(acl(user, "all", "group", GROUP) for user in "uv")]
     change_security(world, {"acls": acls})
@@ -527,7 +527,7 @@ def test_a_long_backlog_is_counted_exactly_through_deletion_and_expiry():
 @pytest.mark.sweep(quick=0)
 def test_a_record_that_is_deleted_while_locked_is_missed_when_its_member_leaves(monkeypatch):
     monkeypatch.setattr(findings, "OLD_MS", 10_000)
-    world, admin, a, _ = started(1)
+    world, admin, a, _ = started(1, pace=IDLE)
     assert a.fetch() == [(0, 0, 1)]
     a.call("DeleteRecords", topics=[{"name": "t", "partitions": [{"offset": 1}]}])
     world.run(1)

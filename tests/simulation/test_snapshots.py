@@ -21,6 +21,7 @@ from quorumlog.proto import peer_pb2
 from tests.simulation.helpers.leadership import CONFIGS, behind
 from tests.simulation.helpers.moving import decider, reassign, settled
 from tests.simulation.scenes import (
+    CALM,
     acked,
     answer,
     batch,
@@ -50,7 +51,7 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def two_behind() -> tuple[World, SimNode, SimNode, SimNode]:
     """The leader of a group of five, and two nodes that are down and lack what its log has no more."""
-    world = founded(make=partial(World, nodes=5))
+    world = founded(make=partial(World, nodes=5), pace=CALM)
     create_topic(world, "t", 1, CONFIGS, replicas=5)
     node = leader(world)
     first, second = others(world, node)[:2]
@@ -88,7 +89,7 @@ def same_state(world: World, *nodes: SimNode, partition: int = 0) -> bool:
 
 @pytest.mark.main_path
 def test_it_comes_in_pieces_none_of_them_twice(small: None) -> None:
-    world, node, dead = behind()
+    world, node, dead = behind(pace=CALM)
     sent = pieces_sent(node)
     dead.start()
     world.run(3.0)
@@ -99,7 +100,7 @@ def test_it_comes_in_pieces_none_of_them_twice(small: None) -> None:
 
 
 def test_after_a_break_it_goes_on_where_it_stopped(small: None) -> None:
-    world, node, dead = behind()
+    world, node, dead = behind(pace=CALM)
     sent = pieces_sent(node)
     dead.start()
     world.run_until(lambda: len(sent) == 6, 3.0, "no pieces are sent")
@@ -112,9 +113,8 @@ def test_after_a_break_it_goes_on_where_it_stopped(small: None) -> None:
     assert sent[before].position >= PIECE * 5, "what had arrived is not sent again"
 
 
-@pytest.mark.sweep(quick=0)
 def test_a_receiver_that_was_restarted_is_sent_it_anew(small: None) -> None:
-    world, node, dead = behind()
+    world, node, dead = behind(pace=CALM)
     sent = pieces_sent(node)
     dead.start()
     world.run_until(lambda: len(sent) == 6, 3.0, "no pieces are sent")
@@ -127,7 +127,7 @@ def test_a_receiver_that_was_restarted_is_sent_it_anew(small: None) -> None:
 
 @pytest.mark.sweep(quick=0)
 def test_another_leader_goes_on_with_it(small: None) -> None:
-    world, node, dead = behind()
+    world, node, dead = behind(pace=CALM)
     sent = pieces_sent(node)
     dead.start()
     world.run_until(lambda: len(sent) == 6, 3.0, "no pieces are sent")
@@ -141,9 +141,8 @@ def test_another_leader_goes_on_with_it(small: None) -> None:
     assert more[0].position > 0, "replicas cut at the same folds, so the snapshot is the same"
 
 
-@pytest.mark.sweep(quick=0)
 def test_the_pieces_of_one_that_entries_have_overtaken_are_let_go(small: None) -> None:
-    world, node, dead = behind()
+    world, node, dead = behind(pace=CALM)
     (follower,) = (one for one in world.nodes.values() if one not in (node, dead))
     assert follower.broker is not None
     snapshot_transfer, replica = follower.broker.parts.snapshots, replica_of(follower)
@@ -160,7 +159,7 @@ def test_the_pieces_of_one_that_entries_have_overtaken_are_let_go(small: None) -
 
 
 def test_the_pieces_for_a_replica_that_has_stopped_are_let_go(small: None) -> None:
-    world, node, dead = behind()
+    world, node, dead = behind(pace=CALM)
     sent = pieces_sent(node)
     dead.start()
     world.run_until(lambda: len(sent) == 6, 3.0, "no pieces are sent")
@@ -175,7 +174,7 @@ def test_the_pieces_for_a_replica_that_has_stopped_are_let_go(small: None) -> No
 def test_the_pieces_for_a_learner_that_was_dropped_are_let_go(small: None, monkeypatch: pytest.MonkeyPatch) -> None:
     """Seed 3228: its replica stays until the group has arrived, and that may wait for a dead node."""
     monkeypatch.setattr(snapshot_transfer, "LEADERLESS_SECONDS", 5.0)
-    world = founded(make=partial(World, nodes=5))
+    world = founded(make=partial(World, nodes=5), pace=CALM)
     create_topic(world, "t", 1, CONFIGS, replicas=3)
     node = leader(world)
     for number in range(40):
@@ -213,7 +212,6 @@ def test_its_pace_is_bounded(small: None) -> None:
     acked(world, produce(node, batch([b"meanwhile"])))
 
 
-@pytest.mark.sweep(quick=0)
 def test_its_pace_is_that_of_the_throttle_and_not_a_piece_in_a_tick(small: None) -> None:
     world, node, dead = behind()
     sent = pieces_sent(node)
@@ -241,7 +239,6 @@ def test_a_receiver_that_is_gone_holds_up_no_other(small: None, monkeypatch: pyt
     assert same_state(world, node, gone)
 
 
-@pytest.mark.sweep(quick=0)
 def test_a_receiver_whose_disk_hangs_holds_up_no_other(small: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot_transfer, "SENT_AT_ONCE_MAX", 1)
     world, node, hanging, waiting = two_behind()
@@ -255,7 +252,7 @@ def test_a_receiver_whose_disk_hangs_holds_up_no_other(small: None, monkeypatch:
 
 
 def test_a_piece_that_was_damaged_on_the_way_is_no_reason_to_take_it_over(small: None) -> None:
-    world, node, dead = behind()
+    world, node, dead = behind(pace=CALM)
     assert node.broker is not None
     outbox = node.broker.outbox
     send = outbox.snapshot_chunk
@@ -274,10 +271,10 @@ def test_a_piece_that_was_damaged_on_the_way_is_no_reason_to_take_it_over(small:
     assert same_state(world, node, dead)
 
 
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("seed", range(6))
 def test_a_crash_while_it_is_installed_leaves_the_old_log_or_the_new_one(small: None, seed: int) -> None:
-    world, node, dead = behind()
+    world, node, dead = behind(pace=CALM)
     sent = pieces_sent(node)
     dead.start()
     world.run_until(lambda: len(sent) > 5 and sent[-1].position + PIECE >= sent[-1].size_bytes, 3.0, "no last piece")
@@ -291,7 +288,7 @@ def test_a_crash_while_it_is_installed_leaves_the_old_log_or_the_new_one(small: 
 
 @pytest.mark.sweep(quick=0)
 def test_a_crash_after_a_snapshot_of_the_catalogue_leaves_no_replica_of_a_deleted_topic(small: None) -> None:
-    world, _ = with_topic()
+    world, _ = with_topic(pace=CALM)
     world.run(1.0)
     gone = others(world, decider(world))[0]
     group_id = replica_of(gone).group_id
@@ -341,7 +338,7 @@ def unreadable(monkeypatch: pytest.MonkeyPatch, node: SimNode, partition: int = 
 def test_a_leader_that_cannot_read_what_its_log_begins_with_lets_another_one_send_it(
     small: None, monkeypatch: pytest.MonkeyPatch, gone: bool
 ) -> None:
-    world, node, dead = behind()
+    world, node, dead = behind(pace=CALM)
     kept = replica_of(node).snapshots
     if gone:
         assert len(kept.indexes) > 1, "a later one is no substitute: the records between would be missing"
@@ -358,7 +355,7 @@ def test_a_leader_that_cannot_read_what_its_log_begins_with_lets_another_one_sen
 def test_a_leader_that_cannot_read_what_its_log_begins_with_hands_over_whenever_it_is_needed(
     small: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    world, node, dead = behind()
+    world, node, dead = behind(pace=CALM)
     monkeypatch.setattr(Retention, "_check", lambda *_, **__: False)  # or the next trim cuts what is damaged
     unreadable(monkeypatch, node)
     dead.start()
@@ -389,7 +386,7 @@ def test_leadership_comes_to_the_only_one_that_can_read_what_the_log_begins_with
 def test_a_snapshot_that_cannot_be_read_holds_up_no_other(small: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot_transfer, "SENT_AT_ONCE_MAX", 1)
     monkeypatch.setattr(snapshot_transfer.SnapshotTransfer, "_hand_over", lambda *_: None)  # nobody else may lead
-    world, _, dead = behind(partitions=3)
+    world, _, dead = behind(partitions=3, pace=CALM)
     led_by = [leader(world, partition) for partition in range(3)]
     node = max(led_by, key=led_by.count)  # by two nodes, so one leads two at least
     *damaged, sound = [partition for partition in range(3) if led_by[partition] is node]
@@ -404,7 +401,7 @@ def test_a_snapshot_that_cannot_be_read_holds_up_no_other(small: None, monkeypat
 def test_the_only_replica_is_copied_whole_though_the_fold_that_its_log_begins_with_is_lost(
     small: None, monkeypatch: pytest.MonkeyPatch, replicas: int
 ) -> None:
-    world = founded()
+    world = founded(pace=CALM)
     create_topic(world, "t", 1, {"retention.bytes": "4000", "max.message.bytes": "900"}, replicas=replicas)
     node = leader(world)
     for number in range(80):
@@ -450,7 +447,7 @@ def keep_full(world: World, node: SimNode, seconds: float) -> None:
 @pytest.mark.sweep(quick=0)
 @pytest.mark.usefixtures("small")
 def test_a_piece_that_waits_longer_than_its_sender_is_not_sent_again() -> None:
-    world, node, dead = behind()
+    world, node, dead = behind(pace=CALM)
     sent = pieces_sent(node)
     dead.start()
     keep_full(world, dead, 1.5 * snapshot_transfer.RESEND_SECONDS)
@@ -465,7 +462,7 @@ def test_more_snapshots_than_are_sent_at_once_come_over_a_link_that_is_never_emp
 ) -> None:
     monkeypatch.setattr(snapshot_transfer, "SENT_AT_ONCE_MAX", 1)
     monkeypatch.setattr("quorumlog.chaos.sim.cluster.node.PIECE_SIZE_BYTES", 1000)
-    world, _, dead = behind(6)
+    world, _, dead = behind(6, pace=CALM)
     dead.start()
     keep_full(world, dead, 1.5 * snapshot_transfer.RESEND_SECONDS)
     world.run_until(lambda: has_caught_up(dead, 6), 40.0, "not all snapshots come")
@@ -475,7 +472,7 @@ def test_more_snapshots_than_are_sent_at_once_come_over_a_link_that_is_never_emp
 @pytest.mark.usefixtures("small")
 def test_a_log_is_not_cut_beyond_a_snapshot_that_is_on_its_way(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retention, "PATIENCE_SECONDS", 2.0)  # less than all its pieces take
-    world, node, dead = behind()
+    world, node, dead = behind(pace=CALM)
     dead.start()
     keep_full(world, dead, 0.3)
     for _ in range(100):

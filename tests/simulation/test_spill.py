@@ -51,7 +51,6 @@ def test_draining_parses_a_spilled_message_only_a_few_times(monkeypatch):
 
 
 @pytest.mark.main_path
-@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("bodies", "step"), [(BODIES, 1), ([b"%d" % number for number in range(1000)], 20)])
 def test_the_others_get_the_broadcast_and_the_stuck_ones_get_it_later(bodies, step):
     world, names = founded(), ("forgotten", "deaf", "holding", "leaving")

@@ -61,7 +61,6 @@ def test_a_stopping_node_hands_its_leadership_over_within_moments_and_without_an
     acked(world, produce(new, batch([b"b"])))
 
 
-@pytest.mark.sweep(quick=0)
 def test_a_stopping_node_hands_over_a_few_partitions_at_a_time_and_serves_the_others_meanwhile() -> None:
     world, _ = with_topic(partitions=MANY)
     node = leader(world)

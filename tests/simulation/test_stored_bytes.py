@@ -11,7 +11,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import ClusterCommand
 from tests.simulation.helpers.scheduling import HOUR_MS, resolve, send, store, visible
 from tests.simulation.helpers.stored_bytes import set_limit, totals, write
-from tests.simulation.scenes import acked, answer, leader, restart, with_topic
+from tests.simulation.scenes import IDLE, acked, answer, leader, restart, with_topic
 
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 @pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(2))
 def test_all_nodes_agree_when_a_team_is_full(seed):
-    rng, (world, _) = random.Random(seed), with_topic(seed, partitions=3)
+    rng, (world, _) = random.Random(seed), with_topic(seed, partitions=3, pace=IDLE)
     assert not write(world, 0)
     assert totals(world) == {0}
     settings = set_limit(world, 60_000)
@@ -56,7 +56,7 @@ def test_a_batch_counts_when_sizes_are_measured_between_its_proposal_and_its_wri
 
 @pytest.mark.main_path
 def test_timers_count_and_schedules_pause():
-    world, _ = with_topic()
+    world, _ = with_topic(pace=IDLE)
     set_limit(world, 10_000)
     acked(world, send(leader(world), b"run", schedule={"name": "often", "cron": "*/5 * * * * *"}))
     store(world, b"accepted", delay_ms=[3000])
@@ -70,7 +70,7 @@ def test_timers_count_and_schedules_pause():
 
 @pytest.mark.sweep(quick=0)
 def test_an_idle_server_named_queue_counts_towards_its_makers_current_team():
-    world, _ = with_topic(1)
+    world, _ = with_topic(1, pace=IDLE)
     broker, team = leader(world).broker, Team("prefix", "shop.")
 
     def apply(**command):

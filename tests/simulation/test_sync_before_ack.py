@@ -1,10 +1,12 @@
 """Acknowledged means that a majority has synced: whatever the moment at which the power goes."""
 
+from functools import partial
+
 import pytest
 
 from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.chaos.sim.cluster.world import World
-from tests.simulation.scenes import FAST, acked, answer, batch, founded, leader, others, produce, values_on, with_topic
+from tests.simulation.scenes import acked, answer, batch, founded, leader, others, produce, values_on, with_topic
 
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
@@ -45,7 +47,7 @@ def test_two_followers_are_a_majority_while_the_leader_holds_its_sync() -> None:
 
 
 def produce_three(seed: int) -> tuple[World, list[list[object]]]:
-    world = founded(seed, pace=FAST)
+    world = founded(seed, make=partial(World, groups_partitions=1))
     create_topic(world, "t", 1)
     node = leader(world)
     return world, [produce(node, batch([b"%d" % number])) for number in range(3)]  # type: ignore[misc]

@@ -297,7 +297,6 @@ def test_a_replica_born_while_a_node_was_down_is_a_voter_when_it_comes_back() ->
     acked(world, produce(leader(world), batch([b"b"])))
 
 
-@pytest.mark.sweep(quick=0)
 def test_leadership_goes_back_to_the_preferred_replica() -> None:
     world, _ = with_topic(partitions=3)
     catalogue = world.brokers()[1].catalogue
@@ -375,7 +374,6 @@ def test_a_new_topic_is_led_by_its_preferred_leaders_before_any_timeout(
     ]
 
 
-@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(3))
 def test_nodes_that_have_just_started_leave_a_new_partition_to_its_preferred_leader(monkeypatch, seed):
     world = founded(seed, pace=Pace())

@@ -9,7 +9,19 @@ from tests.node.broker.lone_broker import LoneBroker
 from tests.simulation.helpers.compaction import call
 from tests.simulation.helpers.leadership import transfer
 from tests.simulation.helpers.moving import decider, group_of, reassign, settled, world_of
-from tests.simulation.scenes import FAST, acked, answer, batch, isolate, leader, others, produce, replica_of, with_topic
+from tests.simulation.scenes import (
+    FAST,
+    IDLE,
+    acked,
+    answer,
+    batch,
+    isolate,
+    leader,
+    others,
+    produce,
+    replica_of,
+    with_topic,
+)
 
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
@@ -200,7 +212,7 @@ def move(world: World, target: int) -> pb.TransferLeadershipResponse:
 @pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("seed", range(4))
 def test_a_preferred_target_stays_through_a_new_metadata_leader_and_its_own_restart(seed: int) -> None:
-    world = world_of(3, seed)
+    world = world_of(3, seed, pace=IDLE)
     settled(world)
     before = group_of(world).replicas
     target = world.nodes[before[1 + seed % 2]]
@@ -220,7 +232,7 @@ def test_a_preferred_target_stays_through_a_new_metadata_leader_and_its_own_rest
 
 @pytest.mark.sweep(quick=0)
 def test_a_refused_target_is_not_preferred() -> None:
-    world = world_of(3)
+    world = world_of(3, pace=IDLE)
     settled(world)
     before = group_of(world).replicas
     target = others(world, leader(world))[0]

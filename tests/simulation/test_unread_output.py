@@ -57,7 +57,6 @@ def test_hung_subscribers_do_not_stop_a_healthy_one_and_lose_nothing():
     assert leftovers(node) == (0, 0, 0)
 
 
-@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("failing", ["create", "open"])
 def test_a_failing_disk_loses_no_output_and_a_stopping_node_waits_for_it(failing, monkeypatch):
     sender, hung = with_hung(4)

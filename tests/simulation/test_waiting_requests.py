@@ -27,7 +27,7 @@ from tests.simulation.helpers.backup import restoring
 from tests.simulation.helpers.kafka import at_coordinator
 from tests.simulation.helpers.security import change_security
 from tests.simulation.permission_scene import Scene
-from tests.simulation.scenes import acked, answer, batch, isolate, leader, produce, values_on
+from tests.simulation.scenes import IDLE, acked, answer, batch, isolate, leader, produce, values_on
 from tests.simulation.share_client import GROUP
 
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
@@ -35,7 +35,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 @pytest.fixture
 def scene():
-    return Scene()
+    return Scene(pace=IDLE)
 
 
 @pytest.mark.sweep(quick=2)

@@ -38,7 +38,6 @@ def test_all_become_voters_also_on_a_node_that_restarts_meanwhile(world, monkeyp
     assert not any(broker.replica_manager.lost for broker in world.brokers().values())
 
 
-@pytest.mark.sweep(quick=0)
 def test_a_topic_that_is_deleted_meanwhile_leaves_nothing(world, monkeypatch):
     head = next(broker for broker in world.brokers().values() if broker.cluster.decides)
     groups = [partition.group_id for partition in head.catalogue.topics["t"].partitions]

@@ -141,7 +141,6 @@ def test_operators_are_told_whose_clock_is_wrong(seconds: int, told: str) -> Non
     assert not any(warnings(other) for other in others(world, node))
 
 
-@pytest.mark.sweep(quick=0)
 def test_of_two_clocks_that_differ_operators_are_told_of_both() -> None:
     world = founded()
     for node in world.nodes.values():

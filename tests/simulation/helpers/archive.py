@@ -15,7 +15,7 @@ from quorumlog.node.archive.answers import Answers
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import ArchiveQuestion
 from tests.simulation.consumers import call
-from tests.simulation.scenes import acked, batch, fetch, fetched, leader, produce, with_topic
+from tests.simulation.scenes import IDLE, acked, batch, fetch, fetched, leader, produce, with_topic
 
 ID = "0123456789abcdef"
 EPOCH_MS = 1_700_000_000_000
@@ -150,11 +150,11 @@ class ArchivedWorld(World):
         return call(self, lambda api: api.list_offsets, request, leader(self, partition)).offsets[0]
 
 
-def with_archive(lake, seed=1, partitions=1, served=True, **group_changes):
+def with_archive(lake, seed=1, partitions=1, served=True, pace=IDLE, **group_changes):
     def make(seed, group_settings, **options):
         return ArchivedWorld(seed, lake, group_settings=replace(group_settings, **group_changes), **options)
 
-    world, _ = with_topic(seed, partitions, make=make)
+    world, _ = with_topic(seed, partitions, pace=pace, make=make)
     if served:
         assert not world.alter({ARCHIVE_ID: ID}).code
     return world

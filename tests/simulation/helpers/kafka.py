@@ -4,7 +4,7 @@ from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.metadata import share_groups as shares
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.helpers.scheduling import call
-from tests.simulation.scenes import acked, answer, batch, leader, produce, with_topic
+from tests.simulation.scenes import FAST, acked, answer, batch, leader, produce, with_topic
 from tests.simulation.share_client import GROUP, ShareClient
 
 EARLIEST = {shares.OFFSET_RESET: "earliest"}
@@ -49,11 +49,11 @@ def join(client, configs=EARLIEST):
     return client
 
 
-def started(records=6, partitions=1, configs=EARLIEST):
+def started(records=6, partitions=1, configs=EARLIEST, pace=FAST):
     """Returns a world with records in each partition of `t`, a member of the share group at its coordinator, and the
     clients `a` and `b` at the leader of partition 0.
     """
-    world, _ = with_topic(partitions=partitions)
+    world, _ = with_topic(partitions=partitions, pace=pace)
     for partition in range(partitions):
         send(world, records, partition)
     return world, join(at_coordinator(world), configs), *(ShareClient(world, leader(world), name) for name in "ab")

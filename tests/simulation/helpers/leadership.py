@@ -1,9 +1,20 @@
 """Transfers leadership, and leaves replicas behind."""
 
 from quorumlog.chaos.sim.cluster.node import SimNode
-from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.chaos.sim.cluster.world import Pace, World
 from quorumlog.proto import client_pb2 as pb
-from tests.simulation.scenes import acked, batch, isolate, leader, leaders, others, produce, replica_of, with_topic
+from tests.simulation.scenes import (
+    FAST,
+    acked,
+    batch,
+    isolate,
+    leader,
+    leaders,
+    others,
+    produce,
+    replica_of,
+    with_topic,
+)
 
 CONFIGS = {"retention.bytes": "1000", "max.message.bytes": "900"}
 """The settings of a topic whose log is trimmed after a few records."""
@@ -40,11 +51,11 @@ def deposed_leader(world: World, tail: list[bytes]) -> tuple[SimNode, SimNode]:
     return old, new
 
 
-def behind(partitions: int = 1) -> tuple[World, SimNode, SimNode]:
+def behind(partitions: int = 1, pace: Pace = FAST) -> tuple[World, SimNode, SimNode]:
     """Returns the world, the leader of partition 0, and a node that is down. In every partition, the others have
     trimmed entries that this node lacks.
     """
-    world, _ = with_topic(configs=CONFIGS, partitions=partitions)
+    world, _ = with_topic(configs=CONFIGS, partitions=partitions, pace=pace)
     world.run(6.0)  # the preferred leaders lead
     node = leader(world)
     dead = others(world, node)[0]

@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.topics import create_topic
-from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.chaos.sim.cluster.world import Pace, World
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.metadata.topics import HostedGroup
 from quorumlog.proto import client_pb2 as pb
@@ -16,9 +16,9 @@ GROUPS_MAX = 8
 """How many Raft groups the cluster moves at once."""
 
 
-def world_of(nodes: int, seed: int = 1) -> World:
+def world_of(nodes: int, seed: int = 1, pace: Pace = FAST) -> World:
     """A founded cluster with a topic `t` of one partition and three replicas."""
-    world = World(seed=seed, nodes=nodes, pace=FAST)
+    world = World(seed=seed, nodes=nodes, pace=pace)
     world.found()
     create_topic(world, "t", 1)
     leader(world)

@@ -4,11 +4,11 @@ from collections.abc import Sequence
 
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.topics import create_topic
-from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.chaos.sim.cluster.world import Pace, World
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from tests.simulation.helpers.moving import decider, group_of, hosts, reassign, settled, world_of
-from tests.simulation.scenes import acked, answer, batch, leader, others, produce, replica_of, restart, with_topic
+from tests.simulation.scenes import FAST, acked, answer, batch, leader, others, produce, replica_of, restart, with_topic
 
 
 def recover(
@@ -34,11 +34,11 @@ def go_on_from(world: World, node: SimNode) -> None:
     recovered(world, node, "__cluster")
 
 
-def left_alone(producer_ids: int = 0) -> tuple[World, SimNode]:
+def left_alone(producer_ids: int = 0, pace: Pace = FAST) -> tuple[World, SimNode]:
     """Returns a world whose topic has two records, and the one node of three that has not crashed. Before that,
     `producer_ids` ids were allocated.
     """
-    world, _ = with_topic()
+    world, _ = with_topic(pace=pace)
     node = leader(world)
     if producer_ids:
         allocate(world, node, producer_ids)
@@ -135,11 +135,11 @@ def admitted(world: World) -> SimNode:
     return node
 
 
-def with_a_stray() -> tuple[World, SimNode]:
+def with_a_stray(pace: Pace = FAST) -> tuple[World, SimNode]:
     """Returns a world whose topic has no leader, and a node with an empty replica of it. The reassignment that placed
     this replica was lost in a recovery of the metadata group.
     """
-    world = world_of(5)
+    world = world_of(5, pace=pace)
     settled(world)
     group = group_of(world)
     node = decider(world)
