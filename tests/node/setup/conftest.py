@@ -10,7 +10,7 @@ from quorumlog.node.setup import plan
 from quorumlog.node.setup.host import software
 from quorumlog.node.setup.host.releases import Releases
 from tests.harness.ports import CLAIMS, free_ports
-from tests.node.setup.machines import FolderMachine, borrow_packages, create_environment, install_checkout, use_no_index
+from tests.node.setup.machines import FolderMachine, InstalledMachine, borrow_packages, create_environment, use_no_index
 from tests.node.setup.wheels import write_empty_wheel
 
 
@@ -60,6 +60,7 @@ def machine(ports, tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def installed_machine(machine):
-    """Like `machine`, but the host has a release already. That saves most of the cost of its first bundle."""
-    return lambda name: install_checkout(machine(name))
+def installed_machine(ports, tmp_path):
+    """Like `machine`, but far cheaper, for tests that install no software."""
+    with ExitStack() as stack:
+        yield lambda name: stack.enter_context(closing(InstalledMachine(tmp_path / name)))

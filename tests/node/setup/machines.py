@@ -16,6 +16,8 @@ from quorumlog.node.setup.host.machine import Machine, link, run, write
 from quorumlog.node.setup.host.main import main
 from quorumlog.node.setup.host.releases import Releases
 from quorumlog.node.setup.host.software import PACKAGED_UNITS
+from tests.harness.forking import ForkedProcess
+from tests.harness.programs import InProcessProgram
 
 
 def use_no_index(monkeypatch):
@@ -39,19 +41,6 @@ def create_environment(folder, borrowed):
     """Make a virtual environment that also sees the packages in `borrowed`; see `borrow_packages`."""
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder], check=True)
     (next(folder.glob("lib/*/site-packages")) / "borrowed.pth").write_text(str(borrowed))
-
-
-def install_checkout(host):
-    """Give a host a release that runs the tests' own environment. Its bundles then need no pip, and no software."""
-    release = host.releases / "checkout"
-    site = release / "lib/python/site-packages"
-    (site / f"quorumlog-{quorumlog.__version__}.dist-info").mkdir(parents=True)
-    for units in release / "units", site / PACKAGED_UNITS:
-        link(units, ROOT / "deploy/systemd")
-    for name, options in ("python", ""), ("quorumlog", "-m quorumlog"):
-        write(release / "bin" / name, f'#!/bin/sh\nexec {shlex.quote(sys.executable)} {options} "$@"\n'.encode(), 0o755)
-    Releases(host).use(release)
-    return host
 
 
 class FolderMachine(Machine):
@@ -134,7 +123,10 @@ class FolderMachine(Machine):
             words = re.search("(?m)^ExecStart=(.*)", text)[1].split()
             command = [f"{self.root}{word}" if word.startswith("/") else word for word in words]
             with (self.root / f"{unit}.log").open("a") as log:
-                self.processes[unit] = subprocess.Popen(command, stdout=log, stderr=log, env={})
+                self.processes[unit] = self.start_process(command, log)
+
+    def start_process(self, command, log):
+        return subprocess.Popen(command, stdout=log, stderr=log, env={})
 
     def stop(self, units):
         for unit in units:
@@ -145,3 +137,31 @@ class FolderMachine(Machine):
         for process in self.processes.values():
             process.kill()
             process.wait()
+
+
+class InstalledMachine(FolderMachine):
+    """A host that has a release already: the tests' own environment. It needs no pip, and its nodes are forked."""
+
+    def __init__(self, root):
+        super().__init__(root)
+        release = self.releases / "checkout"
+        site = release / "lib/python/site-packages"
+        (site / f"quorumlog-{quorumlog.__version__}.dist-info").mkdir(parents=True)
+        for units in release / "units", site / PACKAGED_UNITS:
+            link(units, ROOT / "deploy/systemd")
+        for name, options in ("python", ""), ("quorumlog", "-m quorumlog"):
+            script = f'#!/bin/sh\nexec {shlex.quote(sys.executable)} {options} "$@"\n'
+            write(release / "bin" / name, script.encode(), 0o755)
+        Releases(self).use(release)
+
+    def start_process(self, command, log):
+        _program, _subcommand, *options = command
+        return ForkedProcess("quorumlog.node", options, log, log)
+
+    def run_as_service(self, failure, *command, variables):
+        """Check a node's settings in the test's process. A refusal fails the test."""
+        match command:
+            case _python, "-I", "-m", "quorumlog", *arguments:
+                with mock.patch.dict(os.environ, variables):
+                    return InProcessProgram(addresses="").run(*arguments).stdout
+        return super().run_as_service(failure, *command, variables=variables)

@@ -24,11 +24,11 @@ from quorumlog.node.setup.host.nodes import Node, read_record
 from quorumlog.node.setup.host.readiness import turn_of
 from quorumlog.node.setup.plan import PORTS
 from tests.harness.unreadable import fail_stat
+from tests.node.setup.wheels import EMPTY_WHEEL, write_empty_wheel
 from tests.node.tls.pki import YEAR, Pki, trust
 
 pytestmark = pytest.mark.processes
 
-WHEEL = "quorumlog-1.0-py3-none-any.whl"
 each_installer = pytest.mark.parametrize(
     "program", ["prod/127.0.0.1.pyz", ROOT / "deploy/quorumlog-host"], ids=["bundle", "clone"]
 )
@@ -39,10 +39,9 @@ def create(setup):
     """Runs `setup create` with a wheel that has no code, and returns its exit code."""
 
     def run(*arguments):
-        with zipfile.ZipFile(WHEEL, "w") as archive:
-            archive.writestr("quorumlog/__init__.py", "")
+        write_empty_wheel(Path())
         try:
-            return setup("create", *arguments, "--from", WHEEL)
+            return setup("create", *arguments, "--from", EMPTY_WHEEL)
         except SystemExit as exit:
             return exit.code
 
@@ -127,10 +126,10 @@ def test_a_renewal_builds_nothing_and_its_bundle_can_still_set_up_a_reinstalled_
     assert create("127.0.0.1") == 0
     plan = Path("prod/cluster.json")
     plan.write_text(json.dumps(json.loads(plan.read_text()) | {"joined": [1]}))
-    Path(WHEEL).unlink()
+    Path(EMPTY_WHEEL).unlink()
     assert setup("create") == 0
     bundle = Path("prod/127.0.0.1.pyz")
-    assert list(software_in(bundle, running_versions={"1.0"})) == [WHEEL]
+    assert list(software_in(bundle, running_versions={"1.0"})) == [EMPTY_WHEEL]
     assert software_in(bundle, running_versions={"1.1"}) == {}
 
 

@@ -21,7 +21,7 @@ from tests.compat.release import PREVIOUS, RELEASES, in_history
 from tests.compat.sample_data import RECORDS
 from tests.harness.waiting import WAIT
 from tests.node.setup.console import console_status
-from tests.node.setup.steps import administrator, assert_record_is_kept, copy_releases, write_record
+from tests.node.setup.steps import administrator, assert_record_is_kept, write_record
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(500)]
 UNIT = "quorumlog.service"
@@ -44,20 +44,18 @@ def what_runs(host):
     return host.pids, Releases(host).current
 
 
-def test_a_cluster_is_set_up_renewed_and_gets_another_host(setup, machine, wheel, capsys, monkeypatch):
-    monkeypatch.delenv("PIP_NO_DEPS")
-    hosts = {f"127.0.0.{n}": machine(f"host{n}") for n in (1, 2, 3)}
-    first, second, third = hosts.values()
+def test_a_cluster_is_set_up_renewed_upgraded_and_rolled_back(setup, machine, installed_machine, wheel, capsys):
+    first = machine("host1")
+    third = installed_machine("host3")
+    hosts = {"127.0.0.1": first, "127.0.0.2": installed_machine("host2"), "127.0.0.3": third}
     assert setup("create", *hosts, "--from", wheel) == 0
     for address, host in hosts.items():
-        if host is not first:
-            copy_releases(source=first, target=host)
         assert host.run_installer(f"prod/{address}.pyz") == 0
     assert setup("finish") == setup("finish") == 0
     write_record(replicas=3)
     with administrator() as client:
         assert client.acls.enabled()
-    console = f"127.0.0.2:{PORTS['console']}"
+    console = f"127.0.0.1:{PORTS['console']}"
     tls = Path("prod/pki/client-admin")
     assert console_status(console, tls, Path("prod/admin-password").read_text().strip()) == 200
     assert console_status(console, tls, "guess") == 401
@@ -70,7 +68,7 @@ def test_a_cluster_is_set_up_renewed_and_gets_another_host(setup, machine, wheel
         file.write('log_level = "debug"  # mine\n')
     ran_before = what_runs(first)
     old_certificate = (first.settings / "tls/tls.crt").read_text()
-    assert setup("create", "127.0.0.4", "--nodes=2", "--remove=127.0.0.3", "--from", wheels) == 0
+    assert setup("create", "--from", wheels) == 0
     assert first.run_installer("prod/127.0.0.1.pyz") == 0
     assert what_runs(first) == ran_before
     assert (first.settings / "tls/tls.crt").read_text() != old_certificate
@@ -96,15 +94,13 @@ def test_a_cluster_is_set_up_renewed_and_gets_another_host(setup, machine, wheel
     assert "127.0.0.3" in capsys.readouterr().err
     assert what_runs(first) == ran_before
 
-    # The fourth host, with two nodes, replaces the third. Then an upgrade goes ahead.
-    fourth = machine("host4")
-    copy_releases(source=first, target=fourth)
-    assert fourth.run_installer("prod/127.0.0.4.pyz") == 0
-    assert setup("finish") == 0
-    copy_releases(source=first, target=second)
-    assert second.run_installer("quorumlog-host", "upgrade", wheels) == 0
-    with administrator() as client:
-        assert [node.node_id for node in client.cluster.status().nodes] == [1, 2, 4, 5]
+    # Once it is back, the upgrade goes ahead, and can be undone.
+    third.start([UNIT])
+    old_release = Releases(first).current
+    assert first.run_installer("quorumlog-host", "upgrade", wheels) == 0
+    assert Releases(first).current != old_release
+    assert first.run_installer("quorumlog-host", "rollback") == 0
+    assert Releases(first).current == old_release
     assert_record_is_kept()
 
 

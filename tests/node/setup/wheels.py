@@ -1,8 +1,10 @@
-"""Wheels that stand for a patched dependency."""
+"""Wheels that stand for a patched dependency, or for quorumlog."""
 
 import re
 import zipfile
 from importlib.metadata import distribution
+
+EMPTY_WHEEL = "quorumlog-1.0-py3-none-any.whl"
 
 
 def with_version(package, version, folder):
@@ -26,7 +28,7 @@ def with_version(package, version, folder):
 
 def write_empty_wheel(folder):
     """A wheel of quorumlog without code."""
-    path = folder / "quorumlog-1.0-py3-none-any.whl"
+    path = folder / EMPTY_WHEEL
     with zipfile.ZipFile(path, "w") as archive:
         archive.writestr("quorumlog/__init__.py", "")
     return path
