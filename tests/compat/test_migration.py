@@ -235,7 +235,7 @@ def test_a_node_that_joins_0_8_with_an_empty_folder_leaves_raising_the_level_to_
     until(lambda: third.status().state == "member", "it serves")
 
 
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("version", [PREVIOUS, "0.1"])
 @needs_history
 def test_dev_migrates_its_folder_to_the_newest_level(unpacked, tmp_path, version):

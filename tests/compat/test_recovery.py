@@ -114,6 +114,7 @@ def sampled(tmp_path_factory):
         yield Source(cluster, backup)
 
 
+@pytest.mark.sweep(quick=0)  # CI restores the sample from a backup of the previous release
 def test_everything_works_after_a_restore(start, sampled):
     new = start(nodes=1)
     assert main(["backup", "restore", str(sampled.backup), "-b", new.bootstrap]) == 0
