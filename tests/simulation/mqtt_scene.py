@@ -5,19 +5,21 @@ copies retained messages to the topic `mqtt.retained`. Each node with clients ha
 log. A session's key is its user, a zero byte and its client id. See docs/contributors/mqtt.md.
 """
 
+from functools import partial
+
 from quorumlog.chaos.sim.checks.serving import ServingRules
 from quorumlog.chaos.sim.clients.mqtt import packets as client_packets
 from quorumlog.chaos.sim.cluster.node import ADMIN, CALLER
+from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.common.acls import Acl, acl_to_wire
 from quorumlog.node.broker.mqtt import hub
 from quorumlog.node.mqtt.packets import SUBACK, SUBSCRIBE
 from quorumlog.node.mqtt.retained import Retained
 from quorumlog.node.mqtt.wire import sized
 from quorumlog.proto import client_pb2 as pb
-from tests.simulation.helpers.calm import CALM
 from tests.simulation.helpers.security import change_security
 from tests.simulation.mqtt_client import MqttClient
-from tests.simulation.scenes import answer, founded, leader, replica_of
+from tests.simulation.scenes import CALM, answer, founded, leader, replica_of
 
 
 def permit(fleet, *acls):
@@ -31,8 +33,8 @@ def permit(fleet, *acls):
 class Fleet:
     """Three nodes. The first client makes them create the MQTT topics; with `first_client`, it has come and gone."""
 
-    def __init__(self, *, first_client=True, options=CALM):
-        self.world = founded(**options)
+    def __init__(self, *, first_client=True, pace=CALM):
+        self.world = founded(pace=pace, make=partial(World, groups_partitions=1))  # idle partitions cost time
         ServingRules(self.world)
         self.nodes = list(self.world.nodes.values())
         if first_client:

@@ -6,12 +6,13 @@ from quorumlog.chaos.sim.checks.listeners import failing_on_internal_errors
 from quorumlog.chaos.sim.clients.mqtt import packets as client_packets
 from quorumlog.chaos.sim.clients.mqtt.packets import Will
 from quorumlog.node.broker.mqtt.hub import Hub
+from quorumlog.node.broker.mqtt.keeper import HUB_SILENT_SECONDS
 from quorumlog.node.mqtt import flights
 from quorumlog.node.mqtt.packets import DISCONNECT, PUBACK
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.mqtt_client import MqttClient
 from tests.simulation.mqtt_scene import Fleet
-from tests.simulation.scenes import FAST, others
+from tests.simulation.scenes import CALM, IDLE, others
 
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
@@ -76,15 +77,16 @@ def test_a_paused_node_is_asked_whether_a_will_is_due(fleet, says_goodbye):
     assert watcher.take_payloads(5) == ([b"online"] if says_goodbye else [b"offline", b"online"])
 
 
-def test_the_session_of_a_killed_node_is_taken_without_waiting_for_it():
-    fleet = Fleet(options={"pace": FAST})
+@pytest.mark.parametrize("pace", [IDLE, CALM], ids=["default ticks", "short ticks"])
+def test_the_session_of_a_killed_node_is_taken_without_waiting_for_it(pace):
+    fleet = Fleet(pace=pace)
     far, near = others(fleet.world, fleet.keeper)
     with failing_on_internal_errors(fleet.world):
         MqttClient(far).connect("device", will=WILL)
         far.exit("killed")
         began = fleet.world.clock.now()
         MqttClient(near).connect("device")
-    assert fleet.world.clock.now() - began < 2
+    assert fleet.world.clock.now() - began < HUB_SILENT_SECONDS / 2  # an election may come first
 
 
 @pytest.mark.sweep(quick=0)

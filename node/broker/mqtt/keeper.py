@@ -125,6 +125,8 @@ class Keeper:
         """How many steps under way may take sessions from their connections. The keeper's own steps count too."""
         self._silent_ticks: dict[int, int] = {}
         """By hub id: the ticks, of TICK_SECONDS each, since its last step or read."""
+        self._heard_at: dict[int, float] = {}
+        """By hub id: when its last step or read arrived, or else when this keeper first saw the hub."""
         self._tick_at = 0.0
         """When the next tick is due, in seconds of the monotonic clock."""
         self._is_tidying = False
@@ -176,6 +178,10 @@ class Keeper:
             return mq.ReadResponse(evictions=hub.evictions)
         return mq.ReadResponse(evicted=sorted(hub.evicted), ended=sorted(hub.ended), evictions=hub.evictions)
 
+    def note_heard(self, hub_id: int) -> None:
+        """A request of the hub has arrived. The time of its answer would not do: a read may outlast its hub."""
+        self._heard_at[hub_id] = self.context.clock.now()
+
     def has_news(self, read: mq.ReadRequest) -> bool:
         """Whether the reading hub was given up, or has had evictions since those that it knows of."""
         hub = self.state.hubs.get(read.hub)
@@ -184,6 +190,7 @@ class Keeper:
     def serve(self, request: mq.StepRequest, reply: Reply) -> None:
         """Append a hub's step, unless that was done before."""
         self._silent_ticks[request.step.hub] = 0
+        self.note_heard(request.step.hub)
         self._waiting.append(_WaitingStep(request, reply))
         self._begin_waiting()
 
@@ -243,7 +250,8 @@ class Keeper:
         session = self.state.by_key.get(key)
         if session is None or not session.will or (hub := self.state.hubs.get(session.hub)) is None:
             return False
-        heard_at = self.context.clock.now() - (self._silent_ticks.get(hub.hub, 0) + 1) * TICK_SECONDS
+        # A stream counts as broken from its last packet, which comes a little before the keeper sees the request in it.
+        heard_at = self._heard_at.get(hub.hub, self.context.clock.now()) - TICK_SECONDS
         return self._is_newest(hub) and not self.context.liveness.has_broken_streams(hub.node_id, since=heard_at)
 
     def _on_step(self, step: mq.Step, evicts: bool, error: pb.Error | None) -> None:
@@ -321,6 +329,7 @@ class Keeper:
         if now >= self._tick_at:
             self._tick_at = now + TICK_SECONDS
             self._silent_ticks = {hub: self._silent_ticks.get(hub, 0) + 1 for hub in self.state.hubs}
+            self._heard_at = {hub: self._heard_at.get(hub, now) for hub in self.state.hubs}
             self._retained.tick(now)
             self._tidy_soon()
 

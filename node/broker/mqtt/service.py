@@ -314,6 +314,8 @@ class MqttService(Service):
         read = request.mqtt_read
         reply = partial(self._reply, session, request.id)
         keeper = self.keeper if read.hub else None
+        if keeper is not None:
+            keeper.note_heard(read.hub)
 
         def answer(fetched: pb.FetchedPartition) -> None:
             if keeper is not None:
