@@ -230,13 +230,12 @@ def test_this_version_restores_a_group_into_nodes_of_the_release(release, make_c
     assert cli(cluster, "consume", "orders", "-g", "billing", "-o", "start", "-n", "1") == "unread\n"
 
 
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("old", "parts"),
     [(1, [sample_data.Log]), (2, [sample_data.Log]), (1, sample_data.PARTS)],
     ids=["initialized by the release", "initialized by this version", "with the whole sample"],
 )
-@pytest.mark.sweep(quick=1)
 @pytest.mark.timeout(300)
 def test_a_cluster_of_mixed_versions_starts_at_the_level_of_the_release(release, make_cluster, old, parts):
     cluster = make_cluster(nodes=2)

@@ -139,7 +139,7 @@ class Scene:
         return self.streamed - before
 
 
-# Each case sends all kinds through the queue. The first three keep it busy, each from another API.
+# Each case sends all kinds through the queue. The cases differ in the kind that keeps it busy.
 @pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     "busy",
