@@ -61,7 +61,7 @@ def test_the_newest_value_wins_after_compaction_whatever_its_timestamp(seed):
     play(act, **LONE_AND_IDLE)
 
 
-@pytest.mark.sweep(quick=0)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(3))
 def test_a_tombstone_stays_only_while_it_hides_a_value_in_another_partition(seed, monkeypatch):
     monkeypatch.setattr(kept_tombstones, "KEYS_MAX", 3)

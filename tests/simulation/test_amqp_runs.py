@@ -226,7 +226,6 @@ def publish_under_limits(case):
     return confirmed_soon, values, closes, ann.outcomes[1]
 
 
-@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("case", "stored_count", "closes"),
     [

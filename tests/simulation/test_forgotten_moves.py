@@ -105,7 +105,6 @@ def test_voters_that_the_catalogue_does_not_know_are_repaired_like_any() -> None
     assert values_on(world, leader(world)) == [b"a"]
 
 
-@pytest.mark.sweep(quick=0)
 def test_three_sound_copies_are_not_given_up_for_the_one_node_that_is_left_of_the_wish() -> None:
     world, born_on, _ = moved_soon_after_birth()
     for node in born_on[:2]:

@@ -94,7 +94,6 @@ def test_lists_name_the_partitions_whose_groups_they_hold() -> None:
     assert (list(alone.groups), list(alone.partitions), alone.partition_count) == ([], [], GROUPS_PARTITIONS)
 
 
-@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("question", [list_groups, describe, fetch_offsets])
 def test_a_coordinator_that_is_cut_off_tells_nothing_old(question: Ask) -> None:
     world = committed(founded())

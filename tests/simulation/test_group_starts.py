@@ -216,7 +216,6 @@ def joins_and_begins_at_the_end(twin):
     begins(LATEST, LATEST)(twin)
 
 
-@pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize(
     ("member_does", "twin_does", "expected"),
     [
@@ -327,7 +326,6 @@ def test_a_retry_does_not_wait_again_for_a_leader_that_has_not_answered(monkeypa
     assert member.offsets(3) == [5, 5, NONE]
 
 
-@pytest.mark.sweep(quick=0)
 def test_a_quick_restart_waits_for_the_start_of_the_run_before():
     world, _ = with_history(5, 5)
     first = Reader(world)

@@ -10,7 +10,6 @@ from tests.simulation.share_client import ShareClient
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
-@pytest.mark.sweep(quick=0)
 def test_the_term_of_a_coordination_hint_is_not_given_as_an_epoch(monkeypatch):
     def described():
         [partition] = client.call("Metadata", topics=None)["topics"][-1]["partitions"]

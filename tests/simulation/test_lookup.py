@@ -96,7 +96,7 @@ def lead(world, node):
     raise AssertionError("it does not become the leader")
 
 
-@pytest.mark.sweep(quick=0)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(6))
 def test_lookups_follow_a_model_through_transactions_deletions_and_lost_nodes(seed):
     (world, _), rng = with_topic(seed, configs=EAGER | {"delete.retention.ms": "200"}), random.Random(seed)

@@ -82,7 +82,7 @@ def assert_replicas_agree(world: World, level: int) -> None:
 
 
 # The first three lie on either side of each level that changes how entries are replayed.
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize(
     "level", [1, *(pytest.param(level, marks=pytest.mark.slow) for level in (7, 13, 2, 3, 4, 5, 6, 8, 9, 10, 11, 12))]
 )

@@ -203,7 +203,6 @@ def test_a_repeated_redrive_does_not_reopen_a_message_that_was_processed_meanwhi
     assert (len(worker.jobs), dead(world), stats(world).ready) == (1, 0, 0)
 
 
-@pytest.mark.sweep(quick=0)
 def test_a_source_that_goes_back_in_time_loses_no_new_letter():
     world = with_queue(founded(), ttl_ms=50)
     acked(world, produce(leader(world), batch([b"first"])))
@@ -225,7 +224,6 @@ def test_a_source_that_goes_back_in_time_loses_no_new_letter():
     assert stored(world, "t.dead") == [b"first", b"forgotten", b"new"]
 
 
-@pytest.mark.sweep(quick=0)
 def test_a_source_that_is_restored_beside_its_target_loses_no_new_letter():
     world = founded()
     call(world, world.nodes[1], "change_queue", pb.CreateQueueRequest(name="parked"))

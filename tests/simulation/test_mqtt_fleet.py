@@ -141,7 +141,6 @@ def test_an_ended_session_loses_its_connection_and_backlog_and_its_will_is_sent(
     assert not any(fleet.client(1, user="ann").resume(name).session_present for name in ("online", "away"))
 
 
-@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("node_dies", [False, True])
 def test_the_will_of_a_user_who_is_deleted_while_connected_is_not_sent(fleet, node_dies):
     alter_users(fleet, create_users=[pb.User(name="ann", credentials=CREDENTIALS)])
@@ -158,7 +157,6 @@ def test_the_will_of_a_user_who_is_deleted_while_connected_is_not_sent(fleet, no
     assert not any(key.startswith(b"ann") for key in fleet.replica.partition.mqtt.by_key)
 
 
-@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("returns_before_the_review", [False, True])
 def test_a_deleted_user_leaves_no_session_or_delayed_will_to_its_namesake(
     fleet, monkeypatch, returns_before_the_review

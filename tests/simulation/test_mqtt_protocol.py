@@ -252,7 +252,6 @@ def test_a_device_has_only_the_acls_for_devices_although_another_certificate_has
     assert rights_of(policy, DevicePrincipal("device:d7"), "read", "mqtt").allowed == (b"own/d7",)
 
 
-@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("denied", ["*", "#", "devices/d1/#"])
 def test_a_client_that_may_use_no_topic_is_shut_out_and_stores_no_session(fleet, denied):
     permit(fleet, Acl("*", "all", "mqtt-topic", "devices/{user}/#"))

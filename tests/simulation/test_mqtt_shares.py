@@ -46,7 +46,7 @@ def test_shared_subscriptions_that_a_message_does_not_match_do_no_work(fleet, mo
     assert sum(one.ready for one in stats(fleet)) == 0
 
 
-@pytest.mark.sweep(quick=0)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(2))
 def test_each_gets_its_messages_through_absence_and_a_change_of_leader(fleet, monkeypatch, seed):
     monkeypatch.setattr(key_scan, "OFFSETS_MAX", 4)

@@ -115,7 +115,6 @@ def test_by_default_only_a_throw_away_session_expires_and_only_once_it_is_owed_n
     assert keys(fleet) == ["idle", *generated("owed", "resumed")]
 
 
-@pytest.mark.sweep(quick=0)
 def test_a_throw_away_session_stays_for_a_shared_message_that_came_after_its_seven_days(fleet):
     old_device(fleet, RANDOM).subscribe("$share/g/a").disconnect()
     fleet.produce(pb.Record(key=b"a", value=b"early"))
@@ -304,7 +303,6 @@ def test_one_absent_device_never_stops_the_topic_on_a_disk_that_is_already_filli
     assert old_device(fleet, "valve").take_payloads() == [b"close"]
 
 
-@pytest.mark.sweep(quick=0)
 @pytest.mark.usefixtures("short_pauses")
 def test_a_fleet_that_is_owed_everything_stops_writes_under_each_leader(fleet, fill_disks, monkeypatch):
     for number in range(20):

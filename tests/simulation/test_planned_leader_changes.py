@@ -45,7 +45,7 @@ def marks(worker):
 
 
 @pytest.mark.main_path
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize("begin", [begin_transfer, begin_move, lambda _, node: node.broker.begin_stop()])
 @pytest.mark.parametrize("seed", range(2))
 def test_a_busy_consumer_notices_nothing(begin, seed):

@@ -194,7 +194,7 @@ def test_the_internal_producer_follows_a_failover_without_waiting_for_its_resend
     assert (errors, values_on(world, node)) == ([None, None], [b"a", b"b"])
 
 
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("seed", [0, 3, 1, 2, *range(4, 20)])  # the first two differ in policy and in limits
 def test_every_message_ends_acked_or_dead_across_failovers(seed, monkeypatch):
     if seed % 4 > 1:

@@ -40,7 +40,6 @@ def test_default_retention_begins_anew():
     assert log_start(world) == 3
 
 
-@pytest.mark.sweep(quick=0)
 def test_a_set_retention_begins_anew_and_is_then_on_time():
     source, _ = with_topic()
     compaction.put(source, "abc")

@@ -271,7 +271,7 @@ def test_a_piece_that_was_damaged_on_the_way_is_no_reason_to_take_it_over(small:
     assert same_state(world, node, dead)
 
 
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize("seed", range(6))
 def test_a_crash_while_it_is_installed_leaves_the_old_log_or_the_new_one(small: None, seed: int) -> None:
     world, node, dead = behind(pace=CALM)

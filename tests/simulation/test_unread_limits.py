@@ -154,7 +154,6 @@ def test_on_a_filling_disk_soft_holds_give_way_and_then_only_the_held_topic_stop
     assert write_error(world).code == pb.OK
 
 
-@pytest.mark.sweep(quick=0)
 def test_a_random_name_holds_firmly_while_it_runs_and_after_a_rolling_deployment():
     world = scene()
     old = SimMember(world, 1, RANDOM, ["t"], [])

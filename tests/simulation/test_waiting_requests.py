@@ -38,7 +38,6 @@ def scene():
     return Scene(pace=IDLE)
 
 
-@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(
     "command",
     [
@@ -192,7 +191,7 @@ def test_a_share_groups_reset_that_waits_for_a_position(scene, user, monkeypatch
     assert (error and error.code, started) == ((None, True) if user == "bob" else (pb.NOT_AUTHORIZED, False))
 
 
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize("how", [{}, {"to": "t"}, {"to": "t", "selection": {"offsets": [0]}}], ids=str)
 @pytest.mark.parametrize("user", ["ann", "bob"])
 def test_a_redrive_that_waits_for_its_target(scene, user, how):

@@ -97,7 +97,7 @@ def test_the_task_that_loads_the_backend_is_stored_when_delay_returns(cluster, n
             assert sum(client.offsets(stored_name(name, "celery"), at="latest").values()) == count
 
 
-@pytest.mark.sweep(quick=0)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("pool", ["prefork", "solo"])
 def test_a_worker_without_the_command_line_gets_the_safe_settings(new_app, start, tmp_path, pool):
     app = new_app()

@@ -112,7 +112,6 @@ def test_systemd_then_sign_on(start):
     assert_refused(cluster)
 
 
-@pytest.mark.sweep(quick=0)
 def test_a_cluster_with_passwords_then_its_restore_and_standby(start, capsys):
     certificates = settings_in(block(CLUSTER, "node_id"))
     passwords = certificates | settings_in(block(CLUSTER, "admin_password_file"))

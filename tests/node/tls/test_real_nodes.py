@@ -38,7 +38,6 @@ def days_left(pages: list[str]) -> list[int]:
     return [round(left / 86_400) for left in Scrape(*pages).values("quorumlog_tls_certificate_remaining_seconds")]
 
 
-@pytest.mark.sweep(quick=0)
 def test_a_cluster_is_founded_used_and_given_another_authority_while_it_runs(
     make_cluster: MakeCluster, tmp_path: Path
 ) -> None:

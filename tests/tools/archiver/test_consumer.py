@@ -223,7 +223,6 @@ def test_expired_offsets_and_accepted_gaps_follow_reset(new_topic, read):
     assert read(topic, reset="latest") == span(10, 20)
 
 
-@pytest.mark.sweep(quick=0)
 def test_a_time_within_an_accepted_gap_does_not_pass_over_it(new_topic, read):
     topic = new_topic().fill(10)
     topic.send(20)

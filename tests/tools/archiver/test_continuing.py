@@ -168,7 +168,6 @@ def test_without_proof_the_operator_chooses_and_can_correct_the_choice(make_clus
         assert not archive.status()["problems"]
 
 
-@pytest.mark.sweep(quick=0)
 def test_a_restored_commit_of_another_archive_holds_all_records_until_that_has_gone_on(make_cluster, tmp_path):
     cluster = make_cluster(1).up()
     archive = Archive(cluster, tmp_path / "lake")
@@ -190,7 +189,6 @@ def test_a_restored_commit_of_another_archive_holds_all_records_until_that_has_g
         assert read(client, "logs") == []
 
 
-@pytest.mark.sweep(quick=0)
 def test_a_trim_spares_records_whose_file_in_the_older_chain_is_missing_but_not_expired_ones(make_cluster, tmp_path):
     cluster = make_cluster(1).up()
     archive = Archive(cluster, tmp_path / "lake")
@@ -218,7 +216,6 @@ def test_a_trim_spares_records_whose_file_in_the_older_chain_is_missing_but_not_
         assert read(client, "logs") == []
 
 
-@pytest.mark.sweep(quick=0)
 def test_a_trim_spares_what_a_recovery_has_replaced_until_another_archive_has_stored_it(make_cluster, tmp_path):
     cluster = make_cluster(3).up()
     archive = Archive(cluster, tmp_path / "lake")
@@ -280,7 +277,6 @@ def test_records_at_offsets_whose_files_have_expired_do_not_count_as_archived(ma
         assert run_continue(archive, "logs") == [0]
 
 
-@pytest.mark.sweep(quick=0)
 def test_the_old_clusters_archiver_stores_nothing_once_the_standby_has_continued(make_cluster, tmp_path):
     source = make_cluster(1).up()
     standby = make_cluster(1).up()

@@ -112,7 +112,6 @@ def test_a_trim_spares_what_queues_timers_and_groups_need(client, archive):
     until(lambda: client.offsets("needed") == {0: 11}, "the timer has fired")
 
 
-@pytest.mark.sweep(quick=0)
 def test_a_new_leader_learns_of_a_hold_without_waiting_for_the_next_trim(tmp_path):
     rare_trims = "from quorumlog.tools.archiver import upkeep; upkeep.CHECK_SECONDS_MIN = upkeep.TRIM_SECONDS_MAX"
     (tmp_path / "sitecustomize.py").write_text(rare_trims)

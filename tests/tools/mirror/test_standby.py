@@ -200,7 +200,6 @@ def test_a_config_that_deletes_copied_records_needs_confirming(east, west, mirro
         until(lambda topic=topic: west.native.topics.describe(topic).configs.get("retention.ms") == "30")
 
 
-@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("at_source", "own", "first", "second"),
     [
