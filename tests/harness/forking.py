@@ -38,7 +38,7 @@ READ_AT_START = ("GRPC_", "LANG", "LC_", "LD_", "MALLOC_", "PYTHON", "TZ")
 
 
 def _imports(module, arguments):
-    if module != "quorumlog":  # a node, or a script that changes one
+    if module == "quorumlog.node" or module.endswith(".py"):  # a node, or a script that changes one
         return NODE_IMPORTS
     return ARCHIVE_IMPORTS if arguments[:1] == ["archive"] else COMMAND_IMPORTS
 
