@@ -145,7 +145,9 @@ def test_the_guides_worker_fails_before_its_repair_and_passes_after_it(tmp_path,
     options += ["--worker", f"{sys.executable} worker.py"]
     # So short a run has time for only one kill. Longer jobs keep the worker busy, so that it cannot miss.
     worker = tmp_path / "worker.py"
-    worker.write_text(worker.read_text().replace("time.sleep(0.1)", "time.sleep(0.6)"))
+    source = worker.read_text()
+    assert "time.sleep(0.1)" in source
+    worker.write_text(source.replace("time.sleep(0.1)", "time.sleep(0.6)"))
     words = command(tmp_path / "run", *options, "--", sys.executable, "check.py", 8)
     ran = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert ran.returncode == (0 if is_repaired else APPLICATION_FAILED), ran.stderr
