@@ -169,8 +169,8 @@ lint: setup ## ruff and mypy
 	$(BIN)/mypy -p quorumlog
 	$(BIN)/mypy deploy integrations/celery_plugin dev/bench/compare dev/bench/company dev/bench/growth.py dev/bench/growth_disks.py
 
-sim: setup ## SEEDS=n FIRST=k: whole clusters under virtual time and faults; a seed is two simulated minutes
-	$(SIM) --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) --keep-going
+sim: setup ## SEEDS=n FIRST=k: whole clusters under virtual time and faults; a seed is two simulated minutes, unless ARGS=--seconds=n
+	$(SIM) --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) --keep-going $(ARGS)
 
 sim-long: setup ## 10,000 seeds; resumable, since seeds that passed on the same code are skipped
 	seeds=$$(((9999 + $(SHARDS)) / $(SHARDS))); \
