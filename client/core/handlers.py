@@ -71,6 +71,13 @@ def note_position(error: BaseException, topic: str, partition: int, offset: int)
         error.__notes__ = [*notes, f"while handling {topic}[{partition}] at offset {offset}"]
 
 
+def note_once(error: BaseException, note: str) -> None:
+    """Add a note to an exception, unless it has that note already."""
+    with suppress(AttributeError, TypeError):  # a frozen dataclass takes no notes
+        if note not in getattr(error, "__notes__", ()):
+            error.add_note(note)
+
+
 def is_failure(error: BaseException) -> bool:
     """Whether this ends a `run` although the program has neither cancelled it nor is exiting."""
     if isinstance(error, asyncio.CancelledError):  # a handler may have awaited something that was cancelled

@@ -217,7 +217,7 @@ def test_an_outage_of_the_registry_costs_no_record_and_no_attempt(registry, clie
     ):
         with pytest.raises(quorumlog.RegistryUnavailable):
             next(consumer)
-        with worker.get() as job:
+        with pytest.raises(quorumlog.RegistryUnavailable), worker.get() as job:
             seen.append(job.value)
         worker.run(handle)
         assert (seen, next(consumer).value) == ([1, 1, 7], 7)

@@ -80,13 +80,16 @@ class Handling:
 
     def failed(self, job: Job, error: BaseException) -> None:
         """Nack, reject or postpone a job whose handler raised `error`."""
-        can_wait = isinstance(error, RegistryUnavailable) and not job._awaits_reply()
-        if (can_wait or isinstance(error, Reject)) and not job._settled:
-            job._conclude(error)
-            return
         job._note_error(error)
-        _log.error("%r failed", job, exc_info=error)
-        _fail(job, _describe(error))
+        if isinstance(error, Reject) and not job._settled:
+            _log.warning("%r was rejected: %r", job, str(error))
+            job._settle_failed(error)
+        elif isinstance(error, RegistryUnavailable) and not (job._settled or job._awaits_reply()):
+            _log.warning("%r is postponed: %s", job, error)
+            job._settle_failed(error)
+        else:
+            _log.error("%r failed", job, exc_info=error)
+            _fail(job, _describe(error))
 
     def timed_out(self, job: Job, stack: traceback.StackSummary) -> None:
         """Fail a job that exceeded `time_limit`. `stack` shows where its handler was at that moment."""

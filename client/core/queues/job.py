@@ -1,6 +1,5 @@
 """A message that a worker has leased, and the ways to settle it: ack, nack, reject and release."""
 
-import logging
 import math
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -10,7 +9,7 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, Self, override
 
-from quorumlog.core.handlers import Handled, note_position
+from quorumlog.core.handlers import Handled, note_once, note_position
 from quorumlog.core.message_ids import ID_HEADER, ReceivedId
 from quorumlog.core.producer.send_plan import HeadersLike
 from quorumlog.core.replies import ReplyFuture, is_request, reply_to
@@ -30,8 +29,10 @@ if TYPE_CHECKING:
 DELAY_SECONDS_MAX = 365 * 24 * 3600
 LEASE_SECONDS_MIN = 0.1
 REGISTRY_RETRY_SECONDS = 5.0
-
-_log = logging.getLogger("quorumlog")
+_GOES_ON = (
+    "`with job:` has settled the job as failed, and does not catch the exception. "
+    "To log it and take the next job, use worker.run(handler), or put the block in a `try`"
+)
 
 
 class Reject(Exception):
@@ -117,11 +118,11 @@ class Job[V = Any, K = Any](Handled):
 
     `with job:` acks the job once the block has ended and the records sent inside it are stored. Leaving the block does
     not wait for that. The job is nacked if the block raises an exception, or if a send fails and the program has not
-    retrieved its error. The error is logged instead of raised, so that the worker goes on. Raising `Reject`
-    dead-letters the job.
+    retrieved its error. Raising `Reject` dead-letters the job. Every exception goes on to the code around the block;
+    `Worker.run` is the loop that logs it and takes the next job.
 
-    Ctrl-C, `sys.exit` and cancellation release the job, and propagate. A message can be interrupted once by `sys.exit`
-    or cancellation at no cost. After that, each such interruption uses an attempt, unless the worker was stopped first.
+    Ctrl-C, `sys.exit` and cancellation release the job. A message can be interrupted once by `sys.exit` or
+    cancellation at no cost. After that, each such interruption uses an attempt, unless the worker was stopped first.
 
     `attempt` counts from 1. `redelivered` is False only if no worker can have seen the message before. `token` rises
     with every delivery from a partition, and can fence writes to other systems. `lost` turns True when the node
@@ -463,50 +464,51 @@ class Job[V = Any, K = Any](Handled):
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> bool:
+    ) -> None:
         try:
             if self._inbox is not None:
                 self._end_inbox(failed=error is not None)
-            return self._conclude(error)
+            self._conclude(error)
         finally:
             self._end()
             collectors = COLLECTORS.get()
             if len(collectors) == 1 and not collectors[0].open:  # otherwise the next `_begin` drops closed collectors
                 COLLECTORS.set(())
 
-    def _conclude(self, error: BaseException | None) -> bool:
-        """Settle the job at the end of `with job:`. Returns whether to suppress `error`."""
+    def _conclude(self, error: BaseException | None) -> None:
+        """Settle the job at the end of `with job:`."""
         if isinstance(error, Exception):
             self._note_error(error)
         if self._settled:
-            return False
+            return
         if error is None:
             self._finish()
-        elif isinstance(error, Reject):
-            _log.warning("%r was rejected: %r", self, str(error))
-            self.reject(str(error))
-        elif isinstance(error, RegistryUnavailable):
-            _log.warning("%r is postponed: %s", self, error)
-            self.release(delay=REGISTRY_RETRY_SECONDS)
         elif isinstance(error, Exception):
-            _log.error("%r failed", self, exc_info=error)
-            self.nack(reason=f"{type(error).__name__}: {error}")
+            self._settle_failed(error)
+            if self._blocks == 1:  # otherwise the block is in a handler of `run`
+                note_once(error, _GOES_ON)
         else:
             self._interrupt(error)
-        return isinstance(error, Exception)
+
+    def _settle_failed(self, error: Exception) -> None:
+        if isinstance(error, Reject):
+            self.reject(str(error))
+        elif isinstance(error, RegistryUnavailable):
+            self.release(delay=REGISTRY_RETRY_SECONDS)
+        else:
+            self.nack(reason=f"{type(error).__name__}: {error}")
 
     async def __aenter__(self) -> Self:
         return self.__enter__()
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> bool:
+    ) -> None:
         try:
             if self._inbox is not None:
                 await self._end_inbox_async(failed=error is not None)
         finally:
-            suppressed = self.__exit__(kind, error, trace)
-        return suppressed
+            self.__exit__(kind, error, trace)
 
     @override
     def __repr__(self) -> str:

@@ -43,8 +43,8 @@ def test_failures_are_retried_then_dead_lettered_and_can_be_redriven(client, nam
     client.queues.create(name, max_attempts=2, backoff=0.01)
     send(client, name, b"{", b"0", key=b"k", headers={"mine": b"1"})
     with client.worker(name, value_codec=quorumlog.JSON) as worker:
-        for attempt in (1, 1, 2):
-            with next(worker) as job:
+        for attempt, error in ((1, quorumlog.Reject), (1, ZeroDivisionError), (2, ZeroDivisionError)):
+            with pytest.raises(error), next(worker) as job:
                 1 / job.value
             assert job.attempt == attempt
     first, second = (dict(letter.headers) for letter in dead_letters(client, name, 2))

@@ -4,7 +4,7 @@ import asyncio
 import sqlite3
 import threading
 import uuid
-from contextlib import closing, nullcontext, suppress
+from contextlib import AsyncExitStack, ExitStack, closing, nullcontext, suppress
 
 import pytest
 from sqlalchemy import Integer, text
@@ -199,10 +199,38 @@ def test_a_program_that_commits_later_keeps_the_work_of_its_other_jobs(url, orm,
     assert sum(one.levelname == "WARNING" and "first_time" in one.message for one in caplog.records) == 1
 
 
+@on_sqlite
+@pytest.mark.parametrize("kind", [TimeoutError, quorumlog.Reject])
+@pytest.mark.parametrize("blocking", [True, False])
+def test_an_exception_fails_each_job_and_the_transaction_around_it(blocking, kind, db, client, orders):
+    def fail(jobs):
+        with db, ExitStack() as blocks:
+            for job in jobs:
+                blocks.enter_context(job)
+            spoil(db)
+            raise kind
+
+    async def fail_async(jobs):
+        with db:
+            async with AsyncExitStack() as blocks:
+                for job in jobs:
+                    await blocks.enter_async_context(job)
+                spoil(db)
+                raise kind
+
+    with client.worker(orders, prefetch=3) as worker:
+        batch = [worker.get() for _ in range(3)]
+        with pytest.raises(kind) as raised:
+            fail(batch) if blocking else asyncio.run(fail_async(batch))
+    assert sum("worker.run" in note for note in raised.value.__notes__) == 1
+    assert ledger(db) == []
+    assert "acked" not in client.queues.describe(orders).totals
+
+
 def test_a_block_around_the_job_commits_no_failed_attempt(shared, db, client, orders):
     with client.worker(orders) as worker:
         for _ in range(4):
-            with getattr(shared, "transaction", nullcontext)(), worker.get() as job:
+            with getattr(shared, "transaction", nullcontext)(), suppress(TimeoutError), worker.get() as job:
                 book(shared, job)
                 if fails(job):
                     spoil(shared)
@@ -251,7 +279,7 @@ def test_a_failure_after_the_commit_leaves_the_next_borrower_alone(uses_inbox, s
     with client.worker(orders, prefetch=2) as worker:
         first, second = worker.get(), worker.get()
         with second:
-            with first:
+            with suppress(TimeoutError), first:
                 book(shared, first)
                 shared.commit()
                 shared.execute("insert into ledger values (5)")

@@ -1,5 +1,7 @@
 """A message that is sent with another's headers is no repeat of it, nor of its siblings."""
 
+from contextlib import suppress
+
 import pytest
 
 from quorumlog.cli.main import main
@@ -34,7 +36,7 @@ def test_each_forwarded_message_has_its_own_id_and_the_same_on_a_retry(db, clien
         if reader == "worker":
             with client.worker(source) as worker:
                 for _ in range(2):
-                    with worker.get() as job:
+                    with suppress(KeyError), worker.get() as job:
                         forward(job)
         else:
             with client.consumer(source, stop="latest") as consumer:
