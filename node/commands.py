@@ -173,6 +173,7 @@ async def _serve(config: NodeConfig, *, newest_level: bool) -> BaseException | N
     # Imported here, because `dev` needs none of it and has processes to start.
     from quorumlog.node.api.readiness import why_not_ready
     from quorumlog.node.metadata.features import NEWEST, OLDEST_SERVED
+    from quorumlog.node.runtime.garbage import GarbageLimit
     from quorumlog.node.server import NodeServer
     from quorumlog.node.storage.startup.interrupt import Interrupted
 
@@ -195,6 +196,7 @@ async def _serve(config: NodeConfig, *, newest_level: bool) -> BaseException | N
         with pid_file(config.data), systemd.running(lambda: why_not_ready(server)):
             gc.collect()
             gc.freeze()
+            GarbageLimit(config.memory_bytes).watch()
             await server.serve_until(stopping)
     except Interrupted:
         logging.getLogger(__name__).warning(

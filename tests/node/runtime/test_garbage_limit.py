@@ -1,0 +1,56 @@
+"""Garbage in reference cycles is collected once it takes a share of the node's memory, however old it is."""
+
+import gc
+import weakref
+
+import pytest
+
+from quorumlog.node.runtime.garbage import BLOCK_BYTES, GARBAGE_SHARE, GarbageLimit
+
+BLOCKS_MAX = 20_000
+
+
+class Cycle:
+    def __init__(self, blocks):
+        self.itself = self
+        self.ballast = [object() for _ in range(blocks)]
+
+
+@pytest.fixture
+def limit():
+    gc.collect()
+    gc.disable()
+    yield GarbageLimit(int(BLOCKS_MAX * BLOCK_BYTES / GARBAGE_SHARE))
+    gc.enable()
+
+
+def old_garbage(blocks):
+    cycle = Cycle(blocks)
+    gc.collect(1)  # it moves to the oldest generation
+    return weakref.ref(cycle)
+
+
+def test_old_garbage_is_collected_once_there_is_enough_of_it(limit):
+    first = old_garbage(BLOCKS_MAX // 2)
+    limit.check()
+    assert first() is not None
+    second = old_garbage(BLOCKS_MAX)
+    limit.check()
+    assert first() is None
+    assert second() is None
+
+
+def test_young_garbage_causes_no_full_collection(limit):
+    old = old_garbage(1)
+    young = weakref.ref(Cycle(2 * BLOCKS_MAX))
+    limit.check()
+    assert young() is None
+    assert old() is not None
+
+
+def test_live_objects_are_searched_only_once(limit):
+    _live = Cycle(2 * BLOCKS_MAX)
+    limit.check()
+    old = old_garbage(1)
+    limit.check()
+    assert old() is not None
