@@ -28,9 +28,10 @@ class Timer:
         self.action: Callable[[], None] | None = action
 
     def cancel(self) -> None:
-        """Make sure the action does not run (again)."""
+        """Make sure the action does not run (again), and let go of it and its owner."""
         if self.action is not None:
             self.action = None
+            self.owner = None
             self._timers._on_cancelled()
 
 

@@ -37,6 +37,7 @@ from quorumlog.node.metadata.permissions import Need, has_acls, has_patterns, qu
 from quorumlog.node.security import devices
 from quorumlog.node.security.grants import WRITE_ANY_KEY, acl_operation
 from quorumlog.node.security.state import SecurityState
+from quorumlog.node.util.callbacks import ignore
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 
@@ -513,17 +514,20 @@ class StreamGuard:
 
     def verify(self) -> None:
         """Check now."""
+        fail = self._fail  # the check may close the stream
         try:
             if not self.failed and self.verify in self._access.watchers:
                 self._check()
         except RequestRejected as rejected:
             self.failed = True
-            self._fail(rejected.error)
+            fail(rejected.error)
         except Exception:
             self.failed = True  # now, because the call is aborted only after this iteration's deliveries
-            self._fail(make_error(pb.UNKNOWN, "internal error while checking permissions"))
+            fail(make_error(pb.UNKNOWN, "internal error while checking permissions"))
             raise
 
     def close(self) -> None:
         """The stream has ended."""
         self._access.watchers.pop(self.verify, None)
+        self._check = ignore
+        self._fail = ignore

@@ -57,4 +57,5 @@ class FetchSession:
         """Give up a waiting fetch, and release the partitions."""
         if self._cancel is not None:
             self._cancel()
+            self._cancel = None
         self._session.clear()

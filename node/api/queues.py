@@ -142,6 +142,7 @@ class WorkStream:
                     workers.suspend(worker)
                 else:
                     self._dispatcher.guard(workers.detach, worker)
+            self._attached = None  # the worker refers to this stream
 
 
 def _hide_users(queue: pb.Queue) -> None:

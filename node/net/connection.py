@@ -7,10 +7,11 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from quorumlog.node.api.client_api import ClientApi
+from quorumlog.node.api.client_api import Cancel, ClientApi
 from quorumlog.node.clock import Clock
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.net.link import Link
+from quorumlog.node.util.callbacks import ignore
 
 TIME_SLICE_SECONDS: Final = 0.005
 RETRY_SECONDS: Final = 0.05
@@ -68,6 +69,8 @@ class BaseConnection(ABC):
         """Whether `wake` has nothing to do: a call of `_on_wake` is pending, or `_work` is running."""
         self._retrying = False
         """Whether the timer of `_retry_later` is pending."""
+        self._cancel_check: Cancel = ignore
+        """Cancels the timer of `_check_later`. Call it on closing, or that timer keeps the connection in memory."""
 
     @property
     def out_of_time(self) -> bool:
@@ -103,6 +106,11 @@ class BaseConnection(ABC):
         if not self._retrying:
             self._retrying = True
             self.link.call_later(RETRY_SECONDS, self._on_retry)
+
+    def _check_later(self, seconds: float, check: Callable[[], None]) -> None:
+        """Set the connection's one timer for deadlines and heartbeats, in place of the previous one."""
+        self._cancel_check()
+        self._cancel_check = self.link.call_later(seconds, check)
 
     def _on_wake(self) -> None:
         self._scheduled = False

@@ -53,8 +53,8 @@ class Keepalive:
         self._transport = transport
         self._step_seconds = seconds / PROBES
         self._silent_ms_max = 1000 * (2 * seconds - self._step_seconds)
-        self._on_dead = on_dead
-        self._timer = asyncio.get_running_loop().call_later(self._step_seconds, self._check)
+        self._timer = asyncio.get_running_loop().call_later(self._step_seconds, self._check, on_dead)
+        """Only the timer refers to `on_dead`, so `cancel` lets go of the connection."""
         if transport.is_closing():
             return
         connected = transport.get_extra_info("socket")
@@ -71,7 +71,7 @@ class Keepalive:
     def cancel(self) -> None:
         self._timer.cancel()
 
-    def _check(self) -> None:
+    def _check(self, on_dead: Callable[[], None]) -> None:
         if self._transport.is_closing():
             return
         info = _info_of(self._socket)
@@ -79,6 +79,6 @@ class Keepalive:
         resent = info.retransmits if info.data_sent_ms_ago < silent_ms else 0
         # One unanswered packet may be lost, or still on its way.
         if silent_ms >= self._silent_ms_max and max(resent, info.unanswered_probes) > 1:
-            self._on_dead()
+            on_dead()
         else:
-            self._timer = asyncio.get_running_loop().call_later(self._step_seconds, self._check)
+            self._timer = asyncio.get_running_loop().call_later(self._step_seconds, self._check, on_dead)

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
+from quorumlog.node.api.client_api import Cancel
 from quorumlog.node.broker.core.resources.request_memory import MemoryAccount
 
 Split = Callable[[bytes], Iterable[bytes]]
@@ -38,8 +39,8 @@ class Link(Protocol):
     def set_reading(self, reading: bool) -> None:
         """Pause or resume `on_data`."""
 
-    def call_later(self, seconds: float, action: Callable[[], None]) -> None:
-        """Run `action` on the event loop, unless the node has stopped."""
+    def call_later(self, seconds: float, action: Callable[[], None]) -> Cancel:
+        """Run `action` on the event loop, unless the node has stopped. Only a timer with a delay can be cancelled."""
 
     def warn(self, message: str) -> None:
         """Log a fault of the client, under a rate limit."""

@@ -13,7 +13,7 @@ from functools import cached_property, partial
 from typing import Final, cast, override
 
 from quorumlog.common.addresses import host_of
-from quorumlog.node.api.client_api import ClientApi
+from quorumlog.node.api.client_api import Cancel, ClientApi
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.refusals import CONNECT, Refusal
 from quorumlog.node.config.addresses import split_address
@@ -33,6 +33,7 @@ from quorumlog.node.net.throttle import CostThrottle
 from quorumlog.node.net.tls_stream import TlsStream
 from quorumlog.node.net.transport import Transport
 from quorumlog.node.security.principals import DevicePrincipal
+from quorumlog.node.util.callbacks import ignore
 
 log = logging.getLogger(__name__)
 
@@ -320,11 +321,12 @@ class _TcpLink(asyncio.Protocol):
         self._owner.mqtt_connections -= self.listener == MQTT.name
         self.account.user = ""
         self.account.certificate = None
+        self.account.abort = None
         self.account.address = self._socket_address  # the next connection from there may get the same account
         self._timer.cancel()
         self._keepalive.cancel()
         self._output.close()
-        self._tls = None  # OpenSSL holds 30 kB for it, and an old link may wait very long for the garbage collector
+        self._tls = None  # OpenSSL holds 30 kB for it, and the handler may still have work to finish
         handler, self._handler = self._handler, None
         if handler is not None:
             handler.on_closed()
@@ -378,12 +380,12 @@ class _TcpLink(asyncio.Protocol):
             self._reading = reading
             (self._socket.resume_reading if reading else self._socket.pause_reading)()
 
-    def call_later(self, seconds: float, action: Callable[[], None]) -> None:
+    def call_later(self, seconds: float, action: Callable[[], None]) -> Cancel:
         if seconds or self.listener != MQTT.name:
-            self._loop.call_later(seconds, self._run, action)
-        else:
-            pacer = self._owner.mqtt_endings if self._socket.is_closing() else self._owner.mqtt_turns
-            pacer.add(partial(self._run, action))
+            return self._loop.call_later(seconds, self._run, action).cancel
+        pacer = self._owner.mqtt_endings if self._socket.is_closing() else self._owner.mqtt_turns
+        pacer.add(partial(self._run, action))
+        return ignore
 
     def _run(self, action: Callable[[], None]) -> None:
         if not self._owner.stopped:

@@ -36,7 +36,7 @@ class AmqpClient:
         self.reading = reading
 
     def call_later(self, seconds, action):
-        self.broker.timers.at(self.broker.clock.now() + seconds, action)
+        return self.broker.timers.at(self.broker.clock.now() + seconds, action).cancel
 
     def warn(self, message):
         self.warnings.append(message)

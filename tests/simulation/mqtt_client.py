@@ -94,7 +94,7 @@ class MqttClient:
         self.reading = reading
 
     def call_later(self, seconds, action):
-        self.broker.timers.at(self.broker.clock.now() + seconds, action)
+        return self.broker.timers.at(self.broker.clock.now() + seconds, action).cancel
 
     def warn(self, message):
         pass

@@ -50,7 +50,8 @@ def _of_mqtt(connection: MqttConnection) -> Iterator[str]:
     if connection._is_waiting and connection._throttled is not None:
         yield "an MQTT connection handles two packets at once"
     # Opening sets the encoder, then the session, and then accepts the client.
-    if _skips_a_step(connection._encoder is not None, connection._session is not None, connection._is_accepted):
+    opening = connection._encoder is not None, connection._session is not None, connection._is_accepted
+    if not connection._is_released and _skips_a_step(*opening):
         yield "an MQTT connection has skipped a step of opening"
     # Closing stops handling packets, then begins to release the session, and then has released it.
     if _skips_a_step(connection._is_ending, connection._is_releasing, connection._is_released):

@@ -6,6 +6,7 @@ from typing import Final, Self
 
 from quorumlog.chaos.sim.cluster.channel import Stream
 from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.node.api.client_api import Cancel
 from quorumlog.node.broker.core.resources.request_memory import MemoryAccount
 from quorumlog.node.util.tasks import Callback
 
@@ -50,8 +51,8 @@ class NodeLink:
     def set_reading(self, reading: bool) -> None:
         """Simulated clients send too little for this to matter."""
 
-    def call_later(self, seconds: float, action: Callable[[], None]) -> None:
-        self._timers.at(self._clock.now() + seconds, action)
+    def call_later(self, seconds: float, action: Callable[[], None]) -> Cancel:
+        return self._timers.at(self._clock.now() + seconds, action).cancel
 
     def warn(self, message: str) -> None:
         """Under faults, warnings are expected."""

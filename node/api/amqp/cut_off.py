@@ -7,6 +7,7 @@ from quorumlog.node.amqp.errors import AmqpError, ReplyCode
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.cluster.contact import CUT_OFF_SECONDS
+from quorumlog.node.util.callbacks import ignore
 
 REFUSAL_SECONDS: Final = 10.0
 """Many clients reconnect to the first node of their list, so a node that has sent one away lets none in for a while."""
@@ -24,7 +25,7 @@ class CutOffGuard:
         self._cluster = self._service.cluster
         self._topics_read: set[bytes] = set()
         self._stays_until = 0.0
-        self._send_away: Callable[[AmqpError], None]
+        self._send_away: Callable[[AmqpError], None] = ignore
 
     async def admit(self) -> None:
         """Wait while the node starts. Raises AmqpError if the client should try its next node."""
@@ -47,6 +48,7 @@ class CutOffGuard:
     def close(self) -> None:
         """Stop watching."""
         self._contact.watchers.pop(self._check, None)
+        self._send_away = ignore
 
     def on_read(self, queue: Queue) -> None:
         """The client reads this queue."""
@@ -62,8 +64,8 @@ class CutOffGuard:
         served = read and all(map(self._contact.can_serve, read)) and not self.waiting_publishes
         if not served and now >= self._stays_until:
             self._service.refuses_until = now + REFUSAL_SECONDS
-            self.close()
             self._send_away(self._error())
+            self.close()
 
     def _error(self) -> AmqpError:
         return AmqpError(ReplyCode.CONNECTION_FORCED, f"{self._contact.explain()}: connect to another node")

@@ -155,6 +155,7 @@ class AmqpSession:
             await self._cluster.discard(owned)
         if self._watcher is not None:
             self._api.access.watchers.pop(self._watcher, None)
+            self._watcher = None
         self._service.server.connections.discard(self.connection_id)
 
     @_request

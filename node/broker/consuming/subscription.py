@@ -26,6 +26,7 @@ from quorumlog.node.broker.core.resources.permits import Permit
 from quorumlog.node.broker.core.resources.request_memory import Reservation
 from quorumlog.node.queues.memory import PREFETCH_SHARE
 from quorumlog.node.timers import Timer
+from quorumlog.node.util.callbacks import ignore
 from quorumlog.node.util.tasks import Callback, check
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
@@ -556,3 +557,4 @@ class Subscription:
         while self._waiters:
             self._waiters.pop().resume(orderly)
         self._notify(self)
+        self._notify = ignore

@@ -268,9 +268,10 @@ class Lookup:
         """Bring the timer forward, so that the request goes on outside the index's own work."""
         timer = self._timer
         action = None if timer is None else timer.action
+        owner = None if timer is None else timer.owner
         self._stop_waiting()
-        if timer is not None and action is not None:
-            self._timer = self._context.tasks.later(0, action, timer.owner)
+        if action is not None:
+            self._timer = self._context.tasks.later(0, action, owner)
 
     def _stop_waiting(self) -> None:
         for key in set(self._watched):

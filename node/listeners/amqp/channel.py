@@ -42,7 +42,7 @@ def as_amqp_error(client: AmqpClientState, error: Exception) -> AmqpError:
 
 
 class Channel:
-    """`on_ended` is called when its number is free again."""
+    """`on_ended` is called when its number is free again. After that, it must not be used."""
 
     def __init__(self, client: AmqpClientState, number: int, on_ended: Callable[[Channel], None]) -> None:
         client.keep(CHANNEL_BYTES)
@@ -238,6 +238,10 @@ class Channel:
                 self._client.send(self.number, Method.CHANNEL_CLOSE_OK)
             self._client.keep(-CHANNEL_BYTES)
             self._on_ended(self)
+            # These refer to the channel, and would keep it and its connection in memory.
+            self._handlers.clear()
+            del self.publishing
+            del self.consuming
 
     def _is_last_command(self) -> bool:
         return self._ending and all(handler == self._close for _, handler, _, _ in self._backlog)

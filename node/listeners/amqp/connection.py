@@ -23,6 +23,7 @@ from quorumlog.node.listeners.amqp.unsent import UnsentOutput
 from quorumlog.node.net.connection import TIME_SLICE_SECONDS, BaseConnection, ListenerContext
 from quorumlog.node.net.link import Link, StreamHandler, other_protocol
 from quorumlog.node.util import tasks
+from quorumlog.node.util.callbacks import ignore
 from quorumlog.proto import activity_pb2 as ap
 
 BASE_BYTES: Final = 8 << 10
@@ -111,12 +112,14 @@ class AmqpConnection(BaseConnection):
         self._session: AmqpSession | None = None
         """None until the handshake is complete."""
         self._listed: ClientConnection | None = None
-        """Its entry in the node's list of connections, once it is OPEN."""
+        """Its entry in the node's list of connections, while it is OPEN."""
         self._state = _State.NEW
         self._channels: dict[int, Channel] = {}
         """By channel number. A closed channel stays until it has finished its work."""
         self._failed = False
         """Whether the node has closed the connection with an error. It then sends nothing more."""
+        self._is_released = False
+        """Whether it is CLOSED, and has also closed its session and released its memory."""
 
         # Input.
         self._buffer = b""
@@ -147,10 +150,8 @@ class AmqpConnection(BaseConnection):
         """How long the client has sent nothing, counted in ticks. It stays 0 while the node holds the client back."""
         self._quiet_seconds = 0.0
         """How long the node has sent nothing, counted in ticks."""
-        self._tick_number = 0
-        """The number of the latest timer. Earlier ones do nothing when they fire."""
         self._tick_began = 0.0
-        """When that timer was set, in seconds of the monotonic clock."""
+        """When the latest timer was set, in seconds of the monotonic clock."""
         self._tick_seconds = 0.0
         """Its delay: TICK_SECONDS, or longer for an idle connection."""
         self._worked = False
@@ -194,12 +195,14 @@ class AmqpConnection(BaseConnection):
         """See StreamHandler. Frames that were read in full are still handled: a publisher may leave abruptly."""
         self._client.disconnected = True
         self._client.leaving = True
+        self._cancel_check()
         if self._unsent is not None:
             self._unsent.close()
             self._unsent = None
         self._add_unread(-self._unread_bytes)
         for channel in self._channels.values():
             channel.publishing.check_flushed()
+        self._let_go_if_ended()
         self.wake()
 
     def on_stopping(self) -> None:
@@ -426,8 +429,8 @@ class AmqpConnection(BaseConnection):
             channel.publishing.add_details(details)
 
     def _consumers(self) -> Iterator[DescribedConsumer]:
-        for channel in list(self._channels.values()):
-            yield from channel.consuming.describe()
+        for consuming in [channel.consuming for channel in self._channels.values()]:
+            yield from consuming.describe()
 
     def _open_channel(self, number: int, method: Method) -> None:
         if method is Method.CHANNEL_CLOSE_OK:  # both sides have closed it at once
@@ -476,11 +479,11 @@ class AmqpConnection(BaseConnection):
             self._client.session.add_unread(size_bytes)
 
     def _schedule_tick(self, seconds: float) -> None:
-        self._tick_number += 1
         self._tick_began = self._clock.now()
         self._tick_seconds = seconds
         self._worked = False
-        self.link.call_later(seconds, partial(self._tick, self._tick_number))
+        if not self._client.disconnected:
+            self._check_later(seconds, self._tick)
 
     def _on_work(self) -> None:
         if self._tick_seconds > TICK_SECONDS:
@@ -503,13 +506,11 @@ class AmqpConnection(BaseConnection):
         interval = self._client.heartbeat_seconds or inf
         return min(IDLE_TICK_SECONDS, interval / 2 - self._quiet_seconds, 2 * interval - self._silent_seconds)
 
-    def _tick(self, number: int) -> None:
+    def _tick(self) -> None:
         """Check deadlines, heartbeats and the login.
 
         Silence is counted in ticks, so that a pause of this node is not held against its clients.
         """
-        if self._client.disconnected or number != self._tick_number:
-            return
         now = self._clock.now()
         interval = self._client.heartbeat_seconds
         self._count_time(self._tick_seconds)
@@ -544,6 +545,7 @@ class AmqpConnection(BaseConnection):
     def _finish(self) -> None:
         """Stop reading frames, and let the channels finish their work."""
         self._api.connections.remove(self._listed)
+        self._listed = None
         if self._state < _State.CLOSING:
             self._state = _State.CLOSING
             self._client.leaving = True
@@ -575,3 +577,12 @@ class AmqpConnection(BaseConnection):
             else:
                 self._close_when_sent = True
                 self.link.call_later(CLOSE_OK_SECONDS, self.link.close)
+        self._is_released = True
+        self._let_go_if_ended()
+
+    def _let_go_if_ended(self) -> None:
+        """Once both the session and the socket are closed, end the reference cycles that would keep it in memory."""
+        if self._is_released and self._client.disconnected:
+            self._client.defer = ignore
+            self._client.fail = ignore
+            self._client.write = ignore

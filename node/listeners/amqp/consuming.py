@@ -69,7 +69,11 @@ class Consuming:
         self._last_tag = 0
         self._prefetch = 0
         self.delivering = Delivering(client, self._send_next, self._on_queue_lost)
-        self.handlers: dict[Method, Callable[..., Task | None]] = {
+
+    @property
+    def handlers(self) -> dict[Method, Callable[..., Task | None]]:
+        """The handler of each of its methods. To keep them here would make a reference cycle."""
+        return {
             Method.BASIC_QOS: self._qos,
             Method.BASIC_CONSUME: self._consume,
             Method.BASIC_CANCEL: self._cancel,
@@ -478,3 +482,4 @@ class Consuming:
         for subscription in list(self._subscriptions):
             subscription.end()
             self._forget(subscription)
+        self.delivering.close()

@@ -26,7 +26,11 @@ class Declarations:
         self._flush = flush
         self._is_last = is_last
         self._last_queue = ""
-        self.handlers: dict[Method, Callable[..., Task]] = {
+
+    @property
+    def handlers(self) -> dict[Method, Callable[..., Task]]:
+        """The handler of each of its methods. To keep them here would make a reference cycle."""
+        return {
             Method.EXCHANGE_DECLARE: self._declare_exchange,
             Method.EXCHANGE_DELETE: self._delete_exchange,
             Method.EXCHANGE_BIND: self._bind_exchange,

@@ -92,6 +92,11 @@ class Delivering:
             self._scheduled = True
             self._client.defer(self._run)
 
+    def close(self) -> None:
+        """Let go of the channel, which has no active consumer any more."""
+        del self._send_next
+        del self._on_queue_lost
+
     def admit_direct(self, subscription: Subscription, consumer: Consumer, message: AmqpMessage) -> bool:
         """Count a message that bypasses its queue. False if the consumer cannot take it now."""
         client = self._client

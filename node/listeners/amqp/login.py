@@ -74,7 +74,8 @@ def _concluding(client: AmqpClientState, done: Reply[RequestContext]) -> Reply[R
         else:
             raise _refused(result.message)
 
-    return lambda result: client.defer(partial(conclude, result))
+    defer = client.defer  # a refusal is counted even if the client has left by then
+    return lambda result: defer(partial(conclude, result))
 
 
 def _credentials(mechanism: str, response: bytes) -> tuple[str, bytes]:

@@ -84,6 +84,7 @@ class UnsentOutput:
         """Free the memory and files of the deliveries."""
         self._pieces.clear()
         self._log.clear()
+        del self._log
         self._client.session.spiller.outputs.pop(-self._client.session.connection_id, None)
         self._closed = True
         self._client.has_unsent = False

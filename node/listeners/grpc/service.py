@@ -71,10 +71,11 @@ class ClientService:
         if limiter is not None and (throttled := await admit_unary(limiter, request)) is not None:
             await fail(context, throttled)
         answer: asyncio.Future[ResponseT] = asyncio.get_running_loop().create_future()
+        unanswered = [answer]  # emptied by `reply`: a handler that keeps that must not keep the response too
 
         def reply(response: ResponseT) -> None:
-            if not answer.done():
-                answer.set_result(response)
+            if unanswered and not (waiting := unanswered.pop()).done():
+                waiting.set_result(response)
 
         try:
             cancel = method(caller, request, reply)

@@ -128,6 +128,7 @@ class KafkaConnection(BaseConnection):
         self._node.api.connections.remove(self._listed)
         if self._listed is not None:
             contact_of(self._node.api).watchers.pop(self._on_cut_off, None)
+            self._listed = None
         self._disconnected = True
         self._client.has_closed = True
         self.wake()

@@ -33,8 +33,6 @@ READ_AHEAD_BYTES: Final = 64 << 10
 """While packets wait, up to this much more is read, so that a closed connection is noticed."""
 UNREAD_BYTES_MAX: Final = 4 << 20
 """The most answers that may wait behind a full socket. Reading goes on, because a slow subscriber still sends acks."""
-CHECK_SECONDS_MAX: Final = 30.0
-"""The longest wait between two checks of the keep-alive. A longer timer would keep a closed connection in memory."""
 GRACE_SECONDS: Final = 0.25
 """The last wait before a silent client is closed. If this node has paused, the client's packets are read meanwhile."""
 CONTESTED_SECONDS: Final = 60
@@ -77,7 +75,7 @@ class MqttConnection(BaseConnection):
     Invariants (the simulator checks them):
 
     - At most one of `_is_waiting` and `_throttled` is set.
-    - `_encoder`, `_session` and `_is_accepted` are set in that order.
+    - `_encoder`, `_session` and `_is_accepted` are set in that order. `_session` goes with `_is_released`.
     - `_is_ending`, `_is_releasing` and `_is_released` become true in that order.
     - Until `_is_released`, `_memory` holds at least the bytes of `_buffer` and `_throttled`. Afterwards it holds none.
     """
@@ -97,9 +95,9 @@ class MqttConnection(BaseConnection):
         self._encoder: Encoder | None = None
         """Encodes packets for the client's version of MQTT. None before CONNECT."""
         self._session: MqttSession | None = None
-        """None until the client has logged in."""
+        """None until the client has logged in, and again once it is released."""
         self._listed: ClientConnection | None = None
-        """Its entry in the node's list of connections, once the session is open."""
+        """Its entry in the node's list of connections, from the session's opening to its release."""
         self._disconnect: Disconnect | None = None
         """The client's DISCONNECT, which decides about its will."""
         self._throttled: _Throttled | None = None
@@ -130,7 +128,7 @@ class MqttConnection(BaseConnection):
         """Whether the session's release has begun."""
         self._is_released = False
         """Whether the session's release has ended, and the memory is freed."""
-        link.call_later(shared.config.handshake_timeout_seconds, self._check_handshake)
+        self._check_later(shared.config.handshake_timeout_seconds, self._check_handshake)
 
     @property
     def busy(self) -> bool:
@@ -231,6 +229,7 @@ class MqttConnection(BaseConnection):
                 try:
                     again = self._advance()
                 except MqttError as error:
+                    error.__traceback__ = None  # the session keeps the error, whose frames would keep the session
                     self._end(error)
                     again = False
                 self._release_if_ended()
@@ -456,14 +455,12 @@ class MqttConnection(BaseConnection):
             self._end_soon(Reason.KEEP_ALIVE_TIMEOUT, "no CONNECT came in time (handshake_timeout_seconds)")
 
     def _check_keepalive(self, *, is_overdue: bool = False) -> None:
-        if self._is_ending:
-            return
         if self._is_held_back:  # its packets may be unread
             self._heard_at = self._clock.now()
         if (left_seconds := self._heard_at + 1.5 * self._keepalive_seconds - self._clock.now()) > 0:
-            self.link.call_later(min(left_seconds, CHECK_SECONDS_MAX), self._check_keepalive)
+            self._check_later(left_seconds, self._check_keepalive)
         elif not is_overdue:
-            self.link.call_later(GRACE_SECONDS, partial(self._check_keepalive, is_overdue=True))
+            self._check_later(GRACE_SECONDS, partial(self._check_keepalive, is_overdue=True))
         else:
             text = (
                 f"the client chose a keep-alive of {self._keepalive_seconds} s, and was silent for half as long again"
@@ -475,6 +472,7 @@ class MqttConnection(BaseConnection):
         if self._is_ending:
             return
         self._is_ending = True
+        self._cancel_check()
         self._api.connections.remove(self._listed)
         self._overdraft.release(self)
         if (session := self._session) is not None:
@@ -520,3 +518,6 @@ class MqttConnection(BaseConnection):
         self._is_released = True
         self._buffer = bytearray()
         self._memory.close()
+        # Both refer to this connection.
+        self._session = None
+        self._listed = None

@@ -21,6 +21,7 @@ from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS
 from quorumlog.node.broker.consuming.subscription import CREDIT_MAX, Action, QueueDelivery
 from quorumlog.node.broker.core.resources.request_memory import Reservation
 from quorumlog.node.queues.memory import PREFETCH_SHARE, SMALL_SHARE
+from quorumlog.node.util.callbacks import ignore
 from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.invalid import BatchInvalid
@@ -339,6 +340,8 @@ class StreamCursor:
             self._detach()
             self._wake_waiters()
             self._notify(self)
+            self._notify = ignore
+            self.send_direct = None
 
     cancel = end
 

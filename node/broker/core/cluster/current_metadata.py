@@ -11,6 +11,7 @@ from typing import Final
 from quorumlog.node.broker.core.cluster.metadata_group import CATCH_UP_SECONDS, MetadataGroup
 from quorumlog.node.broker.core.cluster.propagation import PROPAGATION_SECONDS
 from quorumlog.node.containment import RequestOwner
+from quorumlog.node.timers import Timer
 from quorumlog.node.util.tasks import Callback, Refused, TaskRunner
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
@@ -38,8 +39,8 @@ class CurrentMetadata:
         self._clock = tasks.clock
         self._syncing = False
         """Whether a sync is under way."""
-        self._waiting: dict[Callable[[bool], None], None] = {}
-        """The callbacks that wait for that sync, as an ordered set. Each is told whether it has succeeded."""
+        self._waiting: dict[Callable[[bool], None], Timer] = {}
+        """The callbacks that wait for that sync, with their timeouts. Each is told whether it has succeeded."""
 
     async def current(self, timeout: float = CATCH_UP_SECONDS, *, since: float | None = None) -> None:
         """Wait for the changes that were committed before the time `since`, by default now. Raises Refused."""
@@ -75,16 +76,13 @@ class CurrentMetadata:
 
     def _wait(self, seconds: float, done: Callable[[bool], None]) -> None:
         """Join the running sync, or start one. `done` gets True if it succeeds within `seconds`, and else False."""
-
-        def end(up_to_date: bool) -> None:
-            timer.cancel()
-            self._waiting.pop(end, None)
-            done(up_to_date)
-
-        timer = self._tasks.later(seconds, partial(end, False))
-        self._waiting[end] = None
+        self._waiting[done] = self._tasks.later(seconds, partial(self._end_wait, done, False))
         if not self._syncing:
             self._sync()
+
+    def _end_wait(self, done: Callable[[bool], None], up_to_date: bool) -> None:
+        self._waiting.pop(done).cancel()
+        done(up_to_date)
 
     def _sync(self) -> None:
         self._syncing = True
@@ -97,5 +95,5 @@ class CurrentMetadata:
         self._syncing = False
         if up_to_date:
             self.synced_at = max(self.synced_at, began)
-        for end in list(self._waiting):
-            end(up_to_date)
+        for done in list(self._waiting):
+            self._end_wait(done, up_to_date)

@@ -80,7 +80,7 @@ class KafkaClient:
         pass
 
     def call_later(self, seconds, action):
-        self.node.timers.at(self.node.clock.now() + seconds, action)
+        return self.node.timers.at(self.node.clock.now() + seconds, action).cancel
 
     def close(self, reason):
         pytest.fail(reason)
