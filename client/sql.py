@@ -130,9 +130,9 @@ def resend(db: object, *, since: When | timedelta | str) -> int:
 def first_time(db: object, message: Job | Record[Any, Any] | str | bytes | int | UUID, *, name: str) -> bool:
     """Note a message in the current transaction of `db`. False: the handler `name` has already processed it.
 
-    Do the work in the same transaction, and commit before the job is acked. If a handler of `run` or a `with job:`
-    block fails, its open transaction is rolled back. Elsewhere the caller must do that. `message` is a job, a record,
-    or a unique id, such as the header `ql-id`.
+    Do the work in the same transaction, and commit it before the message is acked or committed. Otherwise the message
+    fails with `InvalidRequest`. If a handler of `run` or a `with job:` block fails, its open transaction is rolled
+    back. Elsewhere the caller must do that. `message` is a job, a record, or a unique id, such as the header `ql-id`.
 
     Raises:
         InvalidRequest: `db` is in autocommit mode and has no open transaction, or stays in another handler's.

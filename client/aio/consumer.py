@@ -14,13 +14,14 @@ from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.consuming.gathering import Gathering, ListLimits, list_limits
 from quorumlog.aio.consuming.handler_calls import RETURNED, calls_of, finish_call
 from quorumlog.aio.consuming.positioning import Positioning
+from quorumlog.aio.consuming.record_inbox import RecordInbox
 from quorumlog.aio.consuming.record_sends import RecordSends
 from quorumlog.aio.consuming.subscription import ConsumerSettings
 from quorumlog.aio.consuming.table_read import TableRead
 from quorumlog.aio.consuming.withholding import Withholding
 from quorumlog.core.consumer.chunk import Chunk
 from quorumlog.core.consumer.cursor import Cursor, Reading
-from quorumlog.core.handlers import check_handler, handling_records, is_failure, log_failed_run, note_position
+from quorumlog.core.handlers import check_handler, is_failure, log_failed_run, note_position
 from quorumlog.core.sends import SENDS_POLL_SECONDS, SENDS_SHARE_OF_CLOSE, collecting
 from quorumlog.errors import Closed, DeliveryFailed, InvalidRequest, leaving
 from quorumlog.records import Record
@@ -60,7 +61,7 @@ class Consumer[V = bytes, K = bytes](Positioning):
         self._records: Iterator[Record[Any, Any]] = iter(())
         """Delivers that chunk record by record. Emptying it sends the next read through `next_chunk`."""
         self._plain = type(self).take_record is Consumer.take_record
-        """Whether iteration may save the call of `take_record`, which telemetry overrides."""
+        """Whether iteration may save the call of `take_record`, which telemetry overrides, and the inbox's check."""
         self._withholding: Withholding | None = None
         """Collects the list or table that the program is waiting for, if any."""
         self._listed: list[tuple[Cursor, Reading]] = []
@@ -69,8 +70,10 @@ class Consumer[V = bytes, K = bytes](Positioning):
         self._commit_in_doubt = False
         """Whether a transaction is committing its offsets, and the program has not heard the outcome."""
         self._stopped = False
+        self._entries = RecordInbox(self._on_inbox_used, manual=settings.commit == "manual")
         self._sends = RecordSends(
             self._wake_reader,
+            self._entries,
             enabled=settings.group is not None and settings.commit == "after",
             manual=settings.group is not None and settings.commit == "manual",
         )
@@ -223,7 +226,25 @@ class Consumer[V = bytes, K = bytes](Positioning):
         self._sends.collect()
         return self._loops.start(AsyncLoopIterator, step, sys._getframe(2), self._redeliver, iterating=iterating)
 
+    def _on_inbox_used(self) -> None:
+        self._plain = False
+
+    async def _finish_inbox(self) -> None:
+        """Before a read marks the loop's records as done: if their inbox entries are uncommitted, go back and raise."""
+        entries = self._entries
+        try:
+            if entries._inbox is not None:
+                await entries.finish_async(entries)
+        except BaseException:
+            try:
+                if entries._inbox is not None:
+                    await entries._take_inbox().end_async(failed=True)
+            finally:
+                self._redeliver()
+            raise
+
     def _redeliver(self) -> None:
+        self._entries._forget_inbox()
         self._records = iter(())
         if (chunk := self._chunk) is not None:
             chunk.redeliver()
@@ -262,6 +283,8 @@ class Consumer[V = bytes, K = bytes](Positioning):
         if self._plain:
             for ready in self._records:
                 return ready
+        elif self._entries._inbox is not None:
+            await self._finish_inbox()
         while (record := self.take_record()) is None:
             self._sends.collect()
             if not await self.next_records(_NO_DEADLINE):
@@ -317,14 +340,14 @@ class Consumer[V = bytes, K = bytes](Positioning):
         calls: Any = calls_of(handler)
         next(calls)
         call = calls.send
-        with handling_records() as handled:
+        with self._entries.running() as handled:
             async for work in self if limits is None else self.batches(size=limits.size, wait=limits.seconds):
                 try:
                     context = copy_context()
                     if (waits_for := context.run(call, work)) is not RETURNED:
                         await finish_call(context, calls, waits_for)
                     if handled._inbox is not None:
-                        handled._take_inbox().end(failed=False)
+                        await self._entries.finish_async(handled)
                 except Exception as error:
                     first = work[0] if isinstance(work, list) else work
                     note_position(error, first.topic, first.partition, first.offset)
@@ -391,6 +414,7 @@ class Consumer[V = bytes, K = bytes](Positioning):
         return self._iterate(partial(_unless_empty, read))
 
     async def _gather(self, limits: ListLimits) -> list[Record[V, K]]:
+        await self._finish_inbox()
         while True:
             gathering = self._begin_list(limits)
             try:
@@ -504,6 +528,7 @@ class Consumer[V = bytes, K = bytes](Positioning):
 
     async def next_list(self, deadline: Deadline, max_records: int | None) -> list[Record[V, K]]:
         """Return the next list of records; empty at the end or at `deadline`."""
+        await self._finish_inbox()
         while not (records := self.take_list(max_records)):
             if await self.next_chunk(deadline) is None:
                 return []
@@ -511,6 +536,7 @@ class Consumer[V = bytes, K = bytes](Positioning):
 
     async def next_values(self, deadline: Deadline) -> list[V | None]:
         """Return the next list of values; empty at the end or at `deadline`."""
+        await self._finish_inbox()
         while not (values := self.take_values()):
             if await self.next_chunk(deadline) is None:
                 return []

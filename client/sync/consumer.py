@@ -14,7 +14,7 @@ from quorumlog.aio.consuming.gathering import ListLimits, list_limits
 from quorumlog.aio.consuming.positioning import Pausable
 from quorumlog.aio.consuming.table_read import TableRead
 from quorumlog.core.consumer.commits import Committable, positions_of
-from quorumlog.core.handlers import check_result, handling_records, note_position
+from quorumlog.core.handlers import check_result, note_position
 from quorumlog.core.sends import SENDS_POLL_SECONDS
 from quorumlog.errors import QuorumlogError, leaving
 from quorumlog.records import Record, TopicPartition
@@ -63,11 +63,27 @@ class Consumer[V = bytes, K = bytes]:
         if consumer._plain:
             for ready in consumer._records:
                 return ready
+        elif consumer._entries._inbox is not None:
+            self._finish_inbox()
         while (record := consumer.take_record()) is None:
             consumer._sends.collect()
             if not self._portal.call(consumer.next_records(_NO_DEADLINE)):
                 raise StopIteration
         return record
+
+    def _finish_inbox(self) -> None:
+        """See `quorumlog.aio.Consumer._finish_inbox`. Only this thread may use the program's connection."""
+        entries = self._consumer._entries
+        try:
+            if entries._inbox is not None:
+                entries.finish(entries)
+        except BaseException:
+            try:
+                if entries._inbox is not None:
+                    entries._take_inbox().end(failed=True)
+            finally:
+                self._consumer._redeliver()
+            raise
 
     @overload
     def run(self, handler: Callable[[Record[V, K]], object]) -> None: ...
@@ -102,13 +118,14 @@ class Consumer[V = bytes, K = bytes]:
                 Latch().wait(SENDS_POLL_SECONDS)
 
     def _handle_records(self, handler: Callable[[Any], object], limits: ListLimits | None) -> None:
-        with handling_records() as handled:
+        entries = self._consumer._entries
+        with entries.running() as handled:
             for work in self if limits is None else self.batches(size=limits.size, wait=limits.seconds):
                 try:
                     if (result := copy_context().run(handler, work)) is not None:
                         check_result(result)
                     if handled._inbox is not None:
-                        handled._take_inbox().end(failed=False)
+                        entries.finish(handled)
                 except Exception as error:
                     first = work[0] if isinstance(work, list) else work
                     note_position(error, first.topic, first.partition, first.offset)
@@ -129,6 +146,7 @@ class Consumer[V = bytes, K = bytes]:
 
     def _gather(self, limits: ListLimits) -> list[Record[V, K]]:
         consumer, call = self._consumer, self._portal.call
+        self._finish_inbox()
         while True:
             gathering = consumer._begin_list(limits)
             try:
@@ -156,6 +174,7 @@ class Consumer[V = bytes, K = bytes]:
         return self._loop(self._next_values)
 
     def _next_values(self) -> list[V | None]:
+        self._finish_inbox()
         while not (values := self._consumer.take_values()):
             if self._portal.call(self._consumer.next_chunk(_NO_DEADLINE)) is None:
                 raise StopIteration
@@ -193,6 +212,7 @@ class Consumer[V = bytes, K = bytes]:
 
     def _list(self, deadline: Deadline, max_records: int | None) -> list[Record[V, K]]:
         consumer = self._consumer
+        self._finish_inbox()
         records = consumer.take_list(max_records)
         while not records:
             if self._portal.call(consumer.next_chunk(deadline), deadline.left()) is None:
@@ -211,6 +231,8 @@ class Consumer[V = bytes, K = bytes]:
             timeout: how long to wait.
         """
         positions = None if offsets is None else positions_of(offsets)
+        if (inbox := self._consumer._inbox_for_commit(positions)) is not None:
+            inbox.check()  # only this thread may use the program's connection
         self._portal.call(self._consumer.commit(positions, timeout=timeout), timeout)
 
     def seek(self, topic: str, partition: int, offset: int, *, leader_epoch: int | None = None) -> None:

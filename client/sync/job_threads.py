@@ -100,6 +100,7 @@ class JobThreads:
         self._running[job] = threading.current_thread(), monotonic()
         try:
             result = self._handling.handler(job)
+            job._check_inbox()
         except BaseException as error:
             is_late = not self._running.pop(job, None)
             job._end_inbox(failed=True)

@@ -11,6 +11,7 @@ from celery.concurrency import solo
 from celery.exceptions import ImproperlyConfigured
 from celery.utils.imports import instantiate
 from quorumlog.celery.crashes import limit_crashes
+from quorumlog.celery.inbox import check_inbox
 
 _HOLD_MS = 10 * 365 * 86_400_000
 """A consumer timeout of ten years: a worker holds a task unacknowledged during its countdown, and while it runs."""
@@ -26,7 +27,7 @@ class PoolCheck(bootsteps.Step):
 
 
 class ConsumerStep(bootsteps.StartStopStep):
-    """Lets the worker hold tasks for long, count their crashes, and notice a lost connection."""
+    """Lets the worker hold tasks for long, count their crashes, check the inbox, and notice a lost connection."""
 
     requires = ("celery.worker.consumer.tasks:Tasks",)
 
@@ -36,6 +37,7 @@ class ConsumerStep(bootsteps.StartStopStep):
             amqp.Consumer = type("Consumer", (_LongHolding, amqp.Consumer), {})
         for task in consumer.app.tasks.values():
             limit_crashes(task)
+            check_inbox(task)
         if isinstance(consumer.pool, solo.TaskPool):
             # The solo pool sends no heartbeat during a task. A long task would lose its connection, and run again.
             consumer.amqheartbeat = 0

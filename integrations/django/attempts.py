@@ -148,7 +148,9 @@ class _Attempt:
         result = stored.to_result(task := stored.load_task())
         task_started.send_robust(type(self._backend), task_result=result)
         context = [TaskContext(task_result=result)] if task.takes_context else []
-        return _with_sends(partial(task.call, *context, *result.args, **result.kwargs))
+        value = _with_sends(partial(task.call, *context, *result.args, **result.kwargs))
+        self._job._check_inbox()  # now, because a retry skips a task whose result is successful
+        return value
 
     def end(self, change: Change, seconds: float = 0) -> None:
         try:

@@ -4,11 +4,13 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from quorumlog.aio.cluster import Cluster, Deadline
+from quorumlog.aio.consuming.record_inbox import RecordInbox
 from quorumlog.aio.consuming.record_sends import RecordSends
 from quorumlog.aio.consuming.subscription import ConsumerSettings, Subscription
 from quorumlog.aio.offsets import list_offsets
 from quorumlog.core.consumer.commits import Committable, positions_of
 from quorumlog.core.consumer.positions import to_offset, to_partition
+from quorumlog.core.handlers import Inbox
 from quorumlog.core.refusals import needing
 from quorumlog.errors import InvalidRequest, TimedOut, UnknownPartition
 from quorumlog.records import Offset, TopicPartition
@@ -21,6 +23,7 @@ class Positioning(Subscription):
     """The base of `Consumer`, which delivers the records."""
 
     _sends: RecordSends
+    _entries: RecordInbox
     """What the program has sent for its records. A commit waits for that."""
 
     def __init__(self, cluster: Cluster, settings: ConsumerSettings) -> None:
@@ -55,7 +58,8 @@ class Positioning(Subscription):
             timeout: how long to wait.
 
         Raises:
-            InvalidRequest: there is no group, or an offset is beyond the end of its partition.
+            InvalidRequest: there is no group, an offset is beyond the end of its partition, or a record's entry of
+                `quorumlog.sql.first_time` is not committed.
             DeliveryFailed: one of those sends has failed, and the program had not seen that. Nothing was committed.
             Fenced: a partition is not assigned any more. Its records are delivered again; the others are committed.
             TimedOut: no answer within `timeout`.
@@ -65,6 +69,8 @@ class Positioning(Subscription):
             raise InvalidRequest("a consumer without a group has nothing to commit to", hint="give group=...")
         deadline = Deadline(limit("timeout", timeout))
         positions = None if offsets is None else positions_of(offsets)
+        if (inbox := self._inbox_for_commit(positions)) is not None:
+            await inbox.check_async()
         # A closed consumer may still commit in `on_revoke`, or to make sure after it has closed itself.
         if self._membership is None or not (self._ended or self._membership.calls_back):
             await self.open(timeout=timeout)
@@ -74,6 +80,11 @@ class Positioning(Subscription):
             await self._membership.commit(deadline.left(), positions)
         elif positions:
             raise _not_assigned(next(iter(positions)))
+
+    def _inbox_for_commit(self, positions: Mapping[TopicPartition, Offset] | None) -> Inbox | None:
+        if self._membership is None or self._membership.calls_back:  # a callback runs beside the current record
+            return None
+        return self._entries.covered_by(positions)
 
     async def _check_ends(self, positions: Mapping[TopicPartition, Offset] | None, deadline: Deadline) -> None:
         """Refuse to commit beyond the end of a partition: the group could not read on from there."""
@@ -108,6 +119,8 @@ class Positioning(Subscription):
             raise _not_assigned(TopicPartition(topic, partition))
         cursor.move(to_offset("offset", Offset(offset, leader_epoch)))
         cursor.reading.sought = True
+        self._entries.forget_earlier()  # the program may have rolled back, to read those records again
+        self._entries._forget_inbox()
         self._changed()
 
     def pause(self, partitions: Pausable = None) -> None:

@@ -13,9 +13,9 @@ from typing import override
 
 from quorumlog.aio.cluster import Deadline
 from quorumlog.core.consumer.cursor import Cursor, Hold, Mark, Reading
-from quorumlog.core.handlers import note_position
+from quorumlog.core.handlers import Handled, note_position
 from quorumlog.core.message_ids import READING, RecordSource
-from quorumlog.core.sends import SENDS_POLL_SECONDS, log_failed_send
+from quorumlog.core.sends import SENDS_POLL_SECONDS, MessageSends, log_failed_send
 from quorumlog.errors import DeliveryFailed, TimedOut
 from quorumlog.futures import COLLECTORS, BatchCompletion, Collector
 from quorumlog.util.threads import running_loop
@@ -27,11 +27,15 @@ class RecordSends:
     """Tracks the sends of one consumer. `on_failure` is a method of the consumer, and is called from any thread.
 
     `enabled` is for a member that commits automatically, and `manual` for one whose program calls `commit`.
+    `handled` stands for the record that the program's loop has.
     """
 
-    def __init__(self, on_failure: Callable[[], None], *, enabled: bool, manual: bool = False) -> None:
+    def __init__(
+        self, on_failure: Callable[[], None], handled: Handled, *, enabled: bool, manual: bool = False
+    ) -> None:
         self.enabled = enabled
-        self._uncommitted = _Uncommitted() if manual else None
+        self._handled = handled
+        self._uncommitted = _Uncommitted(handled) if manual else None
         self.sources: Sequence[tuple[Cursor, Reading]] = ()
         """Where the program's current records come from."""
         self.failed: deque[tuple[Cursor, BatchCompletion]] = deque()
@@ -39,9 +43,9 @@ class RecordSends:
         self._on_failure = weakref.WeakMethod(on_failure)  # a context must not keep the consumer alive
         self._pending: dict[tuple[Cursor, BatchCompletion], Hold] = {}
         self._source = RecordSource()
-        self._reader = _Reader(self)
+        self._reader = _Reader(self, self._handled)
         self._reading_task: asyncio.Task[object] | None = None
-        self._creator = _Creator(self)
+        self._creator = _Creator(self, None)
         if enabled and _current_task() is not None:
             self._register(self._creator)
 
@@ -51,7 +55,7 @@ class RecordSends:
             READING.set(self._source)
         if self.enabled and self._reader not in COLLECTORS.get():
             self._reader.open = False
-            self._reader, self._reading_task = _Reader(self), _current_task()
+            self._reader, self._reading_task = _Reader(self, self._handled), _current_task()
             self._register(self._reader)
         elif self._uncommitted is not None and self._uncommitted not in COLLECTORS.get():
             self._register(self._uncommitted)
@@ -142,11 +146,12 @@ class RecordSends:
                 _rewind(cursor, limit)
 
 
-class _Uncommitted(Collector):
+class _Uncommitted(MessageSends):
     """The sends of a reader that commits manually, until they are stored or the program has seen their failure."""
 
-    def __init__(self) -> None:
+    def __init__(self, handled: Handled) -> None:
         self.open = True
+        self.handled = handled
         self._batches: dict[BatchCompletion, list[int]] = {}
 
     @override
@@ -173,11 +178,12 @@ class _Uncommitted(Collector):
         return self._batches.copy().items()
 
 
-class _Reader(Collector):
+class _Reader(MessageSends):
     """The collector in the context of the thread or task that reads, and of the tasks that it starts."""
 
-    def __init__(self, owner: RecordSends) -> None:
+    def __init__(self, owner: RecordSends, handled: Handled | None) -> None:
         self.open = True
+        self.handled = handled
         self._owner = owner
 
     @override

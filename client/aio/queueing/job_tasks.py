@@ -80,6 +80,9 @@ class JobTasks:
     async def _call_handler(self, job: Job) -> tuple[object, BaseException | None]:
         try:
             result = self._handling.handler(job)
-            return (await result if inspect.isawaitable(result) else result), None
+            if inspect.isawaitable(result):
+                result = await result
+            await job._check_inbox_async()
         except BaseException as error:  # noqa: BLE001 - a SystemExit that leaves a task ends the event loop
             return None, error
+        return result, None

@@ -1,4 +1,7 @@
-"""Rolls back the inbox entries of a failed handler. Otherwise its retry would be skipped as a duplicate.
+"""Makes a handler's inbox entries agree with its outcome.
+
+A handler whose entry is uncommitted fails, or its message would be acked without its work. The entries of a failed
+handler are rolled back, or its retry would be skipped as a duplicate.
 
 By then the transaction may have ended, and a pool may have lent the connection to somebody else. So nothing is rolled
 back unless the entry is still uncommitted on it.
@@ -9,13 +12,15 @@ import logging
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
 from contextlib import asynccontextmanager, suppress
-from functools import cache
 from itertools import count
+from typing import Any
 
 from quorumlog.aio.sql.drivers import Database, run_blocking
 from quorumlog.aio.sql.failures import DENIED, code_of
 from quorumlog.aio.sql.implicit_commits import Commits
+from quorumlog.aio.sql.inbox_rows import MARKERS, VISIBLE, InboxRow
 from quorumlog.errors import InvalidRequest
+from quorumlog.records import Record
 from quorumlog.util.clock import monotonic, sleep
 from quorumlog.util.threads import running_loop
 
@@ -23,7 +28,6 @@ WAIT_SECONDS = 30.0
 """How long `first_time` waits for another handler's transaction on its connection."""
 _POLL_SECONDS = 0.005
 _CONNECTIONS_MAX = 10_000
-_VISIBLE = "SELECT 1 FROM quorumlog_inbox WHERE name = :name AND id = :id"
 _DELETE = "DELETE FROM quorumlog_inbox WHERE name = :name AND id = :id"
 _IMPLICIT = "a statement such as TRUNCATE has committed the inbox entry of a handler that then failed"
 
@@ -42,11 +46,11 @@ class _Entry:
 
     def __init__(self, attempt: Attempt, name: str, message_id: str) -> None:
         self.attempt = attempt
-        self.columns = {"name": name, "id": message_id}
+        self.row = InboxRow(name, message_id, 0)
+        """Its number is 0 until `mark`."""
         self.thread, self.task = _runner()
         self.busy = threading.Lock()
         """Held while this entry is written, checked or rolled back."""
-        self.number = 0
         self.savepoint: str | None = None
         """Where the work of earlier messages ends, if the transaction has any."""
         self.commits: Commits | None = None
@@ -71,22 +75,21 @@ class _Entry:
         """Set a marker that disappears when the transaction ends, for `is_uncommitted`.
 
         On PostgreSQL, probing for a missing savepoint would abort the transaction. There the marker is the local
-        setting `quorumlog.inbox`, which the entry's INSERT sets to `number`.
+        setting `quorumlog.inbox`, to which the entry's INSERT adds the row's number.
         """
-        self.number = next(_numbers)
+        self.row = self.row._replace(number=next(_numbers))
         if database.vendor != "postgresql" and not database.knows_transaction:
-            await database.savepoint(f"quorumlog_{self.number}")
+            await database.savepoint(f"quorumlog_{self.row.number}")
 
     async def is_uncommitted(self, database: Database) -> bool:
-        if not self.number or database.in_transaction() is False:
+        if not self.row.number or database.in_transaction() is False:
             return False
         if database.vendor == "postgresql":
-            [(latest,)] = await database.query("SELECT current_setting('quorumlog.inbox', true)")
-            return int(latest or 0) >= self.number
-        marker = f"quorumlog_{self.number}"
+            return self.row.is_among(await database.query(MARKERS))
+        marker = f"quorumlog_{self.row.number}"
         try:
             if database.knows_transaction:  # only a nested transaction can have undone it
-                return bool(await database.query(_VISIBLE, **self.columns))
+                return bool(await database.query(VISIBLE, **self.row.columns))
             await database.savepoint(marker, "RELEASE")
             await database.savepoint(marker)
         except Exception as error:
@@ -108,6 +111,10 @@ class Attempt:
     def __init__(self) -> None:
         self._entries: list[tuple[_Entry, Database, _Entry | None]] = []
         """Each entry, its connection, and the previous entry of the same transaction."""
+        self._unconfirmed: dict[tuple[str, str], tuple[_Entry, Database]] = {}
+        """The new entries that `check` has not passed, by name and id: a repeat replaces one that was rolled back."""
+        self.record: Record[Any, Any] | None = None
+        """See `Inbox`."""
         self._passed_on: set[Hashable] = set()
         """Connections on which another handler has since begun a transaction."""
         self._error: InvalidRequest | None = None
@@ -133,13 +140,76 @@ class Attempt:
                 await database.flush()
                 await database.savepoint(entry.savepoint)
             await entry.mark(database)
-            is_new = await insert(entry.number)
+            is_new = await insert(entry.row.number)
             if is_new and database.vendor == "mysql":
                 entry.commits = await database.commits()
+            if is_new:
+                await self._await_commit(entry, database)
             if earlier is not None and not is_new:
                 self._entries.remove((entry, database, earlier))
                 _replace(database, entry, earlier)
             return is_new
+
+    async def add_in_loop(
+        self, database: Database, name: str, message_id: str, insert: Callable[[int], Awaitable[bool]]
+    ) -> bool:
+        """Like `add`, outside a handler. There the program decides which messages share a transaction."""
+        entry = _Entry(self, name, message_id)
+        await database.pin()
+        await require_transaction(database)
+        await entry.mark(database)
+        if is_new := await insert(entry.row.number):
+            self._entries.append((entry, database, None))
+            await self._await_commit(entry, database)
+        return is_new
+
+    async def _await_commit(self, entry: _Entry, database: Database) -> None:
+        await database.watch_commit(entry.row)
+        key = entry.row.name, entry.row.id
+        self._unconfirmed.pop(key, None)
+        self._unconfirmed[key] = entry, database
+        self._failed = False
+
+    @property
+    def awaits_commit(self) -> bool:
+        """See `Inbox`."""
+        return bool(self._unconfirmed)
+
+    def check(self) -> None:
+        """See `Inbox`."""
+        run_blocking(self._check(blocking=True))
+
+    async def check_async(self) -> None:
+        """See `Inbox`."""
+        await self._check(blocking=False)
+
+    async def _check(self, *, blocking: bool) -> None:
+        if self._failed:  # an ack was refused, and the entries were rolled back
+            raise _uncommitted("the inbox entry of this message")
+        # The newest first, because probing a savepoint drops the later ones.
+        for key, (entry, database) in reversed(self._unconfirmed.copy().items()):
+            if await self._lacks_commit(entry, database, blocking=blocking):
+                raise _uncommitted(f"the inbox entry of {entry.row.name!r} for the message {entry.row.id}")
+            self._unconfirmed.pop(key, None)
+
+    async def _lacks_commit(self, entry: _Entry, database: Database, *, blocking: bool) -> bool:
+        may_ask = not (entry.may_still_run() or (blocking and database.is_async))
+        if (lacks := await database.lacks_commit(entry.row, may_ask=may_ask)) is not None:
+            return lacks
+        if not may_ask:
+            return database.identity not in self._passed_on and database.in_transaction() is True
+        async with entry.held(blocking=blocking):
+            if database.identity in self._passed_on:
+                return False
+            try:
+                return await entry.is_uncommitted(database) or await entry.may_be_committed_implicitly(database)
+            except Exception:  # noqa: BLE001 - the transaction is aborted, or the connection broken
+                return True
+
+    def forget(self) -> None:
+        """See `Inbox`."""
+        self._entries.clear()
+        self._unconfirmed.clear()
 
     async def _take_turn(self, entry: _Entry, database: Database, *, blocking: bool) -> _Entry | None:
         """Wait until no other running handler has a transaction on the connection, or one would commit for both.
@@ -165,8 +235,6 @@ class Attempt:
                         self._passed_on.discard(database.identity)
                         if not is_open:
                             other._passed_on.add(database.identity)
-                        elif other._returned:
-                            _warn_of_open_transaction()
                         return earlier if is_open else None
                 finally:
                     earlier.busy.release()
@@ -199,14 +267,14 @@ class Attempt:
         self._failed = failed or self._error is not None
         self._returned = not self._failed
         if self._failed:
+            self._unconfirmed.clear()
             await self._delete_implicitly_committed(blocking=blocking)
         while self._entries:
             entry, database, earlier = self._entries.pop()
             if database.identity in self._passed_on or database.in_transaction() is False:
                 _replace(database, entry, None)
             elif self._returned:
-                if database.in_transaction():
-                    _warn_of_open_transaction()
+                continue  # the entry is a repeat, or a consumer's `commit` checks it
             elif entry.may_still_run():  # it may yet end the transaction; until then, `_take_turn` keeps others out
                 _log.warning("a handler has failed, and the thread or task that called first_time must roll back")
             elif blocking and database.is_async:
@@ -236,7 +304,7 @@ class Attempt:
                     await _delete_if_committed(entry, database)
             except Exception as error:  # noqa: BLE001 - each library has its own exception types
                 self._error = InvalidRequest(
-                    f"{_IMPLICIT}, and the entry {entry.columns} could not be deleted: {error}",
+                    f"{_IMPLICIT}, and the entry {entry.row.columns} could not be deleted: {error}",
                     hint="delete it from quorumlog_inbox before the next worker starts, or its message is skipped",
                 )
 
@@ -244,7 +312,8 @@ class Attempt:
         with suppress(Exception):  # the transaction is aborted, or the connection broken
             if database.identity in self._passed_on or not await entry.is_uncommitted(database):
                 return
-        if _latest.get(database.identity, entry).attempt is not self:
+        latest = _latest.get(database.identity, entry)
+        if latest.attempt is not self and not 0 < latest.row.number < entry.row.number:
             raise ValueError("it holds the work of a later message")
         if entry.savepoint is not None and database.in_transaction() is not False:
             await database.roll_back_to(entry.savepoint)
@@ -270,9 +339,9 @@ async def _delete_if_committed(entry: _Entry, database: Database) -> None:
                 return
         await database.roll_back()
     async with database.afterwards() as usable:
-        if await usable.query(_VISIBLE, **entry.columns):
+        if await usable.query(VISIBLE, **entry.row.columns):
             await usable.execute("ROLLBACK")  # the work after the implicit commit
-            await usable.execute(_DELETE, **entry.columns)
+            await usable.execute(_DELETE, **entry.row.columns)
             await usable.execute("COMMIT")
             _log.warning("%s. The entry is deleted, so the retry repeats the work before that statement", _IMPLICIT)
 
@@ -314,9 +383,9 @@ def _unsafe(message: str) -> InvalidRequest:
     return InvalidRequest(message, hint=hint)
 
 
-@cache
-def _warn_of_open_transaction() -> None:
-    _log.warning(
-        "a handler has called first_time, and returned with a transaction open. Commit in the handler: its message "
-        "is acked, so a crash would lose what is not committed"
+def _uncommitted(entry: str) -> InvalidRequest:
+    return InvalidRequest(
+        f"{entry} is not committed, so its work is not done: the transaction is still open, or was rolled back",
+        hint="commit the transaction of first_time before the handler or `with job:` ends, and before an ack or "
+        "the consumer's next read or commit; to skip a message after a rollback, call first_time again and commit",
     )

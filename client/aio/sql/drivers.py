@@ -16,11 +16,16 @@ from typing import Any, NamedTuple, cast, override
 from quorumlog.aio.sql import sessions
 from quorumlog.aio.sql.dialects import DIALECTS, mysql
 from quorumlog.aio.sql.dialects.base import Dialect
+from quorumlog.aio.sql.failures import ABORTED, code_of
 from quorumlog.aio.sql.implicit_commits import COUNTERS, Commits
+from quorumlog.aio.sql.inbox_rows import MARKERS, VISIBLE, InboxRow
 from quorumlog.aio.sql.private_names import require_private_names
 from quorumlog.errors import InvalidRequest
 
 _PARAMETER = re.compile(r":(\w+)")
+_COMMIT = re.compile(r"\s*COMMIT\b", re.IGNORECASE)
+_IN_TRANSACTION = 1
+"""A flag of the server status in MySQL's protocol."""
 # One attribute of psycopg, and two of SQLAlchemy's adapter for asyncpg.
 _UNPREPARED = {
     "prepare_threshold": None,
@@ -107,6 +112,17 @@ class Database:
     def _in_transaction(self) -> bool | None:
         return None
 
+    async def watch_commit(self, row: InboxRow) -> None:
+        """Prepare `lacks_commit` for a row that was just written."""
+
+    async def lacks_commit(self, row: InboxRow, *, may_ask: bool) -> bool | None:
+        """Whether the row is not committed. None: only the marker of its transaction can tell, if that is still open.
+
+        The connection may have another borrower by now, whom this must not disturb. Unless `may_ask`, it runs no
+        statement on the connection, and does not suspend.
+        """
+        return None
+
     async def lock_changed_rows(self) -> None:
         """Take the row locks of the changes that an ORM has not written yet."""
 
@@ -115,7 +131,7 @@ class Database:
 
     async def savepoint(self, name: str, verb: str = "") -> None:
         """Set a savepoint, or apply `verb` to it."""
-        if self.vendor == "sqlite" and self.in_transaction() is False:
+        if self.vendor == "sqlite" and not verb and self.in_transaction() is False:
             await self.execute("BEGIN")  # or releasing the savepoint would commit
         await self._execute(f"{verb} SAVEPOINT {name}".strip(), {})
 
@@ -158,6 +174,8 @@ class Database:
 
 class _Sqlite(Database):
     vendor = "sqlite"
+    _path: str | bytes = ""
+    """The file of the watched row; empty for a database in memory."""
 
     @override
     async def _execute(self, sql: str, parameters: dict[str, object]) -> Result:
@@ -179,6 +197,20 @@ class _Sqlite(Database):
 
     async def _mode(self) -> object:
         return self._connection.autocommit
+
+    @override
+    async def watch_commit(self, row: InboxRow) -> None:
+        self._path = (await self.query("PRAGMA database_list"))[0][2]
+
+    @override
+    async def lacks_commit(self, row: InboxRow, *, may_ask: bool) -> bool | None:
+        with suppress(Exception):  # it is closed
+            if may_ask and not self._connection.in_transaction:
+                return not await self.query(VISIBLE, **row.columns)
+        with suppress(Exception):  # the file is locked
+            if self._path:
+                return not row.is_in_file(self._path)
+        return None
 
 
 class _Aiosqlite(_Sqlite):
@@ -216,8 +248,32 @@ class _Psycopg(Database):
     def _in_transaction(self) -> bool | None:
         if self._connection.closed or not self._connection.info.transaction_status:
             return False
-        # Were that name gone, a pooled connection would only get a needless warning or refusal.
+        # Were that name gone, a pooled connection would only get a needless refusal.
         return None if hasattr(self._connection, "_pool") else True
+
+    @override
+    async def lacks_commit(self, row: InboxRow, *, may_ask: bool) -> bool | None:
+        if not may_ask or hasattr(self._connection, "_pool"):  # a pool may close it at any moment
+            return None
+        with suppress(Exception):  # it is closed or broken
+            if self.is_async:
+                async with self._connection.lock:
+                    return await self._lacks_row_when_idle(row)
+            with self._connection.lock:
+                return await self._lacks_row_when_idle(row)
+        return None
+
+    async def _lacks_row_when_idle(self, row: InboxRow) -> bool | None:
+        """Ask libpq itself, because a cursor would begin a transaction."""
+        from psycopg import generators, pq
+
+        pgconn = self._connection.pgconn
+        if pgconn.transaction_status != pq.TransactionStatus.IDLE:
+            return None
+        values = [value.encode(self._connection.info.encoding) for value in row.columns.values()]
+        pgconn.send_query_params(_numbered(VISIBLE, list(row.columns)).encode(), values)
+        [result] = await resolved(self._connection.wait(generators.execute(pgconn)))
+        return result.status == pq.ExecStatus.TUPLES_OK and not result.ntuples  # the user may lack SELECT
 
 
 class _Psycopg2(_Psycopg):
@@ -233,12 +289,18 @@ class _Psycopg2(_Psycopg):
             await self.execute("SELECT 1")  # in `with connection:`, the first statement begins the transaction
         return await super().autocommits()
 
+    @override
+    async def lacks_commit(self, row: InboxRow, *, may_ask: bool) -> bool | None:
+        return None  # a query would begin a transaction
+
 
 class _Asyncpg(Database):
+    _block: Any = None
+    """asyncpg's outermost transaction around the watched row; None after the program's own BEGIN."""
+
     @override
     async def _execute(self, sql: str, parameters: dict[str, object]) -> Result:
-        names = list(parameters)
-        sql = _PARAMETER.sub(lambda found: f"${names.index(found[1]) + 1}", sql)
+        sql = _numbered(sql, list(parameters))
         if not parameters and not sql.startswith("SELECT"):
             rows, status = (), await self._connection.execute(sql)
         else:
@@ -259,6 +321,16 @@ class _Asyncpg(Database):
     async def roll_back(self) -> None:
         started = self._connection._top_xact  # while it is set, asyncpg makes each further transaction a savepoint
         await (self.execute("ROLLBACK") if started is None else started.rollback())
+
+    @override
+    async def watch_commit(self, row: InboxRow) -> None:
+        self._block = self._connection._top_xact
+
+    @override
+    async def lacks_commit(self, row: InboxRow, *, may_ask: bool) -> bool | None:
+        if self._block is None or (state := self._block._state.name) == "STARTED":
+            return None
+        return bool(state != "COMMITTED")
 
 
 class _MySql(Database):
@@ -283,9 +355,22 @@ class _MySql(Database):
     def _in_transaction(self) -> bool | None:
         return None if self._connection.open else False  # the status that drivers keep is stale after a query
 
+    @override
+    async def lacks_commit(self, row: InboxRow, *, may_ask: bool) -> bool | None:
+        if not self._connection.server_status & _IN_TRANSACTION:  # it is as of the last write, commit or rollback
+            return False
+        return True if self._is_closed() else None
+
+    def _is_closed(self) -> bool:
+        return not self._connection.open
+
 
 class _Mysqlclient(_MySql):
     _cursors = "MySQLdb.cursors"
+
+    @override
+    async def lacks_commit(self, row: InboxRow, *, may_ask: bool) -> bool | None:
+        return None  # it does not show the server status
 
 
 class _Aiomysql(_MySql):
@@ -294,6 +379,10 @@ class _Aiomysql(_MySql):
     @override
     def _in_transaction(self) -> bool | None:
         return None if self._connection._reader._waiter is None else False  # another task has borrowed it
+
+    @override
+    def _is_closed(self) -> bool:
+        return bool(self._connection.closed)
 
 
 class _Django(Database):
@@ -306,6 +395,21 @@ class _Django(Database):
         # The proxy `django.db.connection` stands for another connection in each thread.
         super().__init__(connections[connection.alias] if isinstance(connection, ConnectionProxy) else connection)
         self.vendor = connection.vendor
+        self._lacks_commit: bool | None = None
+        """None outside an atomic block, where Django does not report the commit."""
+
+    @override
+    async def watch_commit(self, row: InboxRow) -> None:
+        def on_commit() -> None:
+            self._lacks_commit = False
+
+        if self._connection.in_atomic_block and self._connection.commit_on_exit:
+            self._lacks_commit = True
+            self._connection.on_commit(on_commit)
+
+    @override
+    async def lacks_commit(self, row: InboxRow, *, may_ask: bool) -> bool | None:
+        return self._lacks_commit
 
     @override
     def _in_transaction(self) -> bool:
@@ -340,6 +444,8 @@ class _SqlAlchemy(Database):
             require_private_names(self._session.__class__)
         self.vendor = self._bind.dialect.name
         self._commits_at_rollback: Commits | None = None
+        self._watched: InboxRow | None = None
+        """The row of `watch_commit`, until a commit has included it."""
 
     async def _bound(self) -> Any:
         if self._session is None:
@@ -372,16 +478,32 @@ class _SqlAlchemy(Database):
         await self._with_session(sessions.forget_changes)
 
     @override
-    async def commits(self) -> Commits | None:
+    async def watch_commit(self, row: InboxRow) -> None:
+        self._watched = row
+        self._watch_transaction()
+
+    @override
+    async def lacks_commit(self, row: InboxRow, *, may_ask: bool) -> bool | None:
+        return self._watched is not None
+
+    def _watch_transaction(self) -> None:
+        """Learn how the transaction ends. Afterwards, the pool may lend its connection to somebody else."""
         from sqlalchemy import event
 
+        if (connection := self._transaction.connection) not in _listened:
+            _listened.add(connection)
+            event.listen(connection, "commit", _note_commit)
+            event.listen(connection, "commit_twophase", _note_two_phase_commit)
+            event.listen(connection, "before_cursor_execute", _note_statement)
+            if isinstance(self.dialect, mysql.MySql):
+                event.listen(connection, "rollback", _count_commits)
+        _watchers.setdefault(self._transaction, weakref.WeakSet()).add(self)
+
+    @override
+    async def commits(self) -> Commits | None:
         if not self._transaction.is_active:
             return self._commits_at_rollback
-        # After its rollback, the pool may lend the session to somebody else.
-        connection = self._transaction.connection
-        if not event.contains(connection, "rollback", _count_commits):
-            event.listen(connection, "rollback", _count_commits)
-        _counting[self._transaction] = [*_counting.get(self._transaction, ()), weakref.ref(self)]
+        self._watch_transaction()
         return await super().commits()
 
     @asynccontextmanager
@@ -445,15 +567,52 @@ class _SqlAlchemy(Database):
         return driver is None or await driver(pooled.driver_connection).autocommits()
 
 
-_counting: weakref.WeakKeyDictionary[Any, list[weakref.ref[_SqlAlchemy]]] = weakref.WeakKeyDictionary()
-"""Who wants the counters at the rollback of each SQLAlchemy transaction."""
+_listened: weakref.WeakSet[Any] = weakref.WeakSet()
+"""The SQLAlchemy connections that have our listeners."""
+_watchers: weakref.WeakKeyDictionary[Any, weakref.WeakSet[_SqlAlchemy]] = weakref.WeakKeyDictionary()
+"""Who wants to know how each SQLAlchemy transaction ends."""
+
+
+def _watchers_of(connection: Any) -> list[_SqlAlchemy]:
+    transaction = connection.get_transaction()
+    return [] if transaction is None else list(_watchers.get(transaction, ()))
+
+
+def _note_commit(connection: Any) -> None:
+    """Runs just before a commit. By then, a savepoint or a failed statement may have undone a row."""
+    for database in _watchers_of(connection):
+        if database._watched is not None and run_blocking(_has_row(_SqlAlchemy(connection), database._watched)):
+            database._watched = None
+
+
+def _note_two_phase_commit(connection: Any, *_: object) -> None:
+    for database in _watchers_of(connection):  # a prepared transaction takes no query
+        database._watched = None
+
+
+def _note_statement(connection: Any, _cursor: object, statement: str, *_: object) -> None:
+    if _COMMIT.match(statement):
+        _note_commit(connection)
+
+
+async def _has_row(database: Database, row: InboxRow) -> bool:
+    if database.vendor != "postgresql":
+        with suppress(Exception):  # the user may lack SELECT
+            return bool(await database.query(VISIBLE, **row.columns))
+        return True
+    try:
+        return row.is_among(await database.query(MARKERS))
+    except Exception as error:
+        if code_of(error) == ABORTED:
+            return False
+        raise  # this error has aborted the transaction, so the commit would roll back without a word
 
 
 def _count_commits(connection: Any) -> None:
     with suppress(Exception):  # the connection may be broken
-        if waiting := _counting.pop(connection.get_transaction(), None):
+        if waiting := _watchers_of(connection):
             commits = Commits.of(_fetch(connection.connection.cursor(), COUNTERS, None).rows)
-            for database in filter(None, (one() for one in waiting)):
+            for database in waiting:
                 database._commits_at_rollback = commits
 
 
@@ -545,6 +704,10 @@ def _fetch(cursor: Any, sql: str, parameters: dict[str, object] | None) -> Resul
 def in_dialect(statement: str, dialect: Dialect) -> str:
     """Fill in a statement's fragments."""
     return statement.format_map(dialect.fragments).strip()
+
+
+def _numbered(sql: str, names: list[str]) -> str:
+    return _PARAMETER.sub(lambda found: f"${names.index(found[1]) + 1}", sql)
 
 
 @lru_cache(1024)  # bounded, because savepoints have unique names

@@ -5,6 +5,7 @@ _LIBRARIES = ("sqlite3", "psycopg", "asyncpg", "pymysql", "MySQLdb", "sqlalchemy
 # PostgreSQL's SQLSTATEs, and MySQL's error numbers.
 NO_TABLE = ("42P01", 1146)
 DENIED = ("42501", 1142, 1143)
+ABORTED = "25P02"
 _STATEMENT_EXISTS = "42P05"
 _OUTAGES = (
     *("25006", 1290, 1792, 1836),  # read-only

@@ -9,7 +9,8 @@ from uuid import UUID
 from quorumlog.aio.sql import schema
 from quorumlog.aio.sql.attempts import Attempt, require_transaction
 from quorumlog.aio.sql.drivers import Database
-from quorumlog.core.handlers import HANDLED
+from quorumlog.aio.sql.inbox_rows import SET_MARKER
+from quorumlog.core.handlers import Handled, messages_in_hand
 from quorumlog.core.message_ids import ID_HEADER
 from quorumlog.core.queues.job import Job
 from quorumlog.errors import InvalidRequest
@@ -24,10 +25,10 @@ _INSERT = """
     INSERT INTO quorumlog_inbox (name, id, seen_ms)
     SELECT :name, :id, {now} FROM quorumlog_format WHERE version = :version {unless_present}"""
 # Also sets an attempt's marker, which saves a round trip. CASE makes PostgreSQL do that even for another version.
-_INSERT_AND_MARK = """
+_INSERT_AND_MARK = f"""
     INSERT INTO quorumlog_inbox (name, id, seen_ms)
-    SELECT :name, :id, {now} FROM quorumlog_format
-    WHERE CASE WHEN set_config('quorumlog.inbox', :marker, true) <> '' THEN version = :version END {unless_present}"""
+    SELECT :name, :id, {{now}} FROM quorumlog_format
+    WHERE CASE WHEN {SET_MARKER} <> '' THEN version = :version END {{unless_present}}"""
 _END_OF_PAGE = """
     SELECT max(seen_ms) FROM (
         SELECT seen_ms FROM quorumlog_inbox FORCE INDEX (seen) WHERE seen_ms > :after AND seen_ms <= :newest
@@ -47,13 +48,33 @@ async def add_to_inbox(database: Database, message: object, name: object, *, blo
         raise InvalidRequest(f"name={name!r} is not an inbox name", hint=hint)
     message_id = _id_of(message)
     insert = partial(_insert, database, name, message_id)
-    handled = message if isinstance(message, Job) and message._blocks else HANDLED.get()
-    if handled is None or not handled._blocks:
+    if (handled := _handled_for(message)) is None:
         await require_transaction(database)
         return await insert(None)
     if not isinstance(attempt := handled._inbox, Attempt):
-        attempt = handled._inbox = Attempt()
-    return await attempt.add(database, name, message_id, insert, blocking=blocking)
+        attempt = Attempt()
+        handled._attach(attempt)
+    if handled._blocks:
+        is_new = await attempt.add(database, name, message_id, insert, blocking=blocking)
+    else:
+        is_new = await attempt.add_in_loop(database, name, message_id, insert)
+    if is_new:
+        attempt.record = message if isinstance(message, Record) else None
+    return is_new
+
+
+def _handled_for(message: object) -> Handled | None:
+    """Return the job or record whose ack or commit depends on the entry for `message`."""
+    in_hand = messages_in_hand()
+    if isinstance(message, Record):
+        in_hand.sort(key=lambda one: (not one._blocks, isinstance(one, Job)))
+    elif isinstance(message, Job):
+        if message._blocks:
+            return message
+        in_hand = [one for one in in_hand if one._blocks]
+        if not message._settled:
+            in_hand.append(message)
+    return in_hand[0] if in_hand else None
 
 
 async def _insert(database: Database, name: str, message_id: str, marker: int | None) -> bool:

@@ -12,7 +12,7 @@ from quorumlog.errors import InvalidRequest
 NEEDED: dict[str, dict[str, tuple[str, ...]]] = {
     "aiomysql": {"aiomysql:Connection": ("_reader", "_writer")},
     "aiosqlite": {"aiosqlite:Connection": ("_conn", "_execute")},
-    "asyncpg": {"asyncpg:Connection": ("_top_xact", "_transport")},
+    "asyncpg": {"asyncpg:Connection": ("_top_xact", "_transport"), "asyncpg.transaction:Transaction": ("_state",)},
     "pymysql": {"pymysql.connections:Connection": ("_sock",)},
     "sqlalchemy.dialects.postgresql.asyncpg": {
         "sqlalchemy.dialects.postgresql.asyncpg:AsyncAdapt_asyncpg_connection": (

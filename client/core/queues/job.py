@@ -9,7 +9,7 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, Self, override
 
-from quorumlog.core.handlers import Handled, note_once, note_position
+from quorumlog.core.handlers import Handled, Inbox, note_once, note_position
 from quorumlog.core.message_ids import ID_HEADER, ReceivedId
 from quorumlog.core.producer.send_plan import HeadersLike
 from quorumlog.core.replies import ReplyFuture, is_request, reply_to
@@ -270,8 +270,13 @@ class Job[V = Any, K = Any](Handled):
 
         In a handler or `with job:`, the ack also waits for what was sent so far. If that fails, so does the job, and
         the future has the send's error.
+
+        Raises:
+            InvalidRequest: the job is settled, or its entry of `quorumlog.sql.first_time` is not committed.
         """
         self._check_unsettled()
+        if self._inbox is not None:
+            self._check_inbox_for_ack(self._inbox)
         if (sends := self._sends) is None or not sends.batches:
             return self._submit(None)
         future = SettleFuture()
@@ -292,6 +297,15 @@ class Job[V = Any, K = Any](Handled):
         self._session.defer(self)
         sends.when_done(on_sends_done)
         return future
+
+    def _check_inbox_for_ack(self, inbox: Inbox) -> None:
+        try:
+            inbox.check()
+        except InvalidRequest:
+            if not self._blocks:  # no block will roll back, and a retry would take the entry for a repeat
+                with suppress(InvalidRequest):
+                    inbox.end(failed=True)
+            raise
 
     def nack(self, *, delay: Duration | None = None, reason: str = "") -> SettleFuture:
         """Report that this attempt failed.
@@ -364,9 +378,12 @@ class Job[V = Any, K = Any](Handled):
 
     def _submit(self, settlement: pb.Settlement | None) -> SettleFuture:
         self._failed = settlement is not None
+        if self._inbox is not None and not self._blocks:
+            self._forget_inbox()
         sends, self._sends = self._sends, None
         if sends is not None:
             sends.open = False
+            sends.handled = None  # a context must not keep the job alive
             if sends.batches:
                 sends.release()
         if (span := self._span) is not None:
@@ -393,7 +410,7 @@ class Job[V = Any, K = Any](Handled):
         if (sends := self._sends) is None:
             if self._future is not None:
                 return
-            sends = self._sends = JobSends()
+            sends = self._sends = JobSends(self)
             if self._session.tracer is not None:
                 self._span = self._session.tracer(self)
         COLLECTORS.set((*[one for one in outer if one.open and one is not sends], sends) if outer else (sends,))
@@ -404,6 +421,15 @@ class Job[V = Any, K = Any](Handled):
             self._span.leave()
             if self._sends is None:  # the job is settled
                 self._span.end()
+
+    def _check_inbox(self) -> None:
+        """See `Inbox.check`. Call this when a handler has returned, and treat its error as the handler's."""
+        if self._inbox is not None and not self._failed:
+            self._inbox.check()
+
+    async def _check_inbox_async(self) -> None:
+        if self._inbox is not None and not self._failed:
+            await self._inbox.check_async()
 
     def _end_inbox(self, *, failed: bool) -> None:
         """See `Inbox.end`. An attempt has failed too if the program has nacked, rejected or released the job."""
@@ -466,6 +492,15 @@ class Job[V = Any, K = Any](Handled):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         try:
+            if error is None and self._inbox is not None:
+                self._check_inbox()
+        except BaseException as failure:
+            self._leave(failure)
+            raise
+        self._leave(error)
+
+    def _leave(self, error: BaseException | None) -> None:
+        try:
             if self._inbox is not None:
                 self._end_inbox(failed=error is not None)
             self._conclude(error)
@@ -505,10 +540,19 @@ class Job[V = Any, K = Any](Handled):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         try:
+            if error is None and self._inbox is not None:
+                await self._check_inbox_async()
+        except BaseException as failure:
+            await self._leave_async(failure)
+            raise
+        await self._leave_async(error)
+
+    async def _leave_async(self, error: BaseException | None) -> None:
+        try:
             if self._inbox is not None:
                 await self._end_inbox_async(failed=error is not None)
         finally:
-            self.__exit__(kind, error, trace)
+            self._leave(error)
 
     @override
     def __repr__(self) -> str:

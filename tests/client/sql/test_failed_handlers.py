@@ -1,4 +1,4 @@
-"""Handlers that call `first_time`, and fail without a rollback of their own."""
+"""Handlers that call `first_time`, and fail without a rollback of their own, or return without a commit."""
 
 import asyncio
 import sqlite3
@@ -6,6 +6,7 @@ import threading
 import uuid
 from contextlib import AsyncExitStack, ExitStack, closing, nullcontext, suppress
 
+import asyncpg
 import pytest
 from sqlalchemy import Integer, text
 from sqlalchemy.orm import DeclarativeBase, Session, mapped_column
@@ -79,6 +80,10 @@ def work(client, queue, handler, **options):
         worker.run(handle, **options)
 
 
+def sees_rollbacks(url, library):
+    return url.startswith("sqlite") or library.endswith(("session", "psycopg"))
+
+
 def fails(job):
     return (job.value, job.attempt) == (b"1", 1)
 
@@ -88,7 +93,7 @@ def fails(job):
     [library_case(kind, library) for kind in LIBRARIES for library in LIBRARIES[kind] if "core" not in library],
     indirect=["url"],
 )
-def test_each_library_is_rolled_back_after_an_exception_a_nack_and_a_cancellation(url, library, db, cluster, orders):
+def test_each_library_is_rolled_back_after_each_kind_of_failure(url, library, db, cluster, orders):
     api, done, hanging = quorumlog.aio.sql if library.startswith("aio") else sql, [], asyncio.Event()
 
     async def scenario(connection, client):
@@ -106,8 +111,13 @@ def test_each_library_is_rolled_back_after_an_exception_a_nack_and_a_cancellatio
                 await database.execute("SELECT mistake")
             elif (job.value, job.attempt) == (b"2", 1):
                 job.nack()
+            elif (job.value, job.attempt) == (b"1", 2):
+                pass  # it forgets to commit
+            elif (job.value, job.attempt) == (b"2", 2) and sees_rollbacks(url, library):
+                await (database.execute("ROLLBACK") if explicit else resolved(connection.rollback()))
             else:
                 await (database.execute("COMMIT") if explicit else resolved(connection.commit()))
+                await database.query("SELECT 1")  # may begin another transaction
                 done.append(job)
             if len(done) == 3:
                 worker.stop()
@@ -132,6 +142,70 @@ def test_each_library_is_rolled_back_after_an_exception_a_nack_and_a_cancellatio
     assert ledger(db) == [0, 1, 2]
 
 
+@pytest.mark.parametrize(
+    ("url", "library"),
+    [
+        *(library_case("sqlite", library) for library in ("sqlite3", "session", "aio-sqlite")),
+        *(library_case("mysql", library) for library in ("pymysql", "aio-mysql")),
+    ],
+    indirect=["url"],
+)
+def test_a_connection_that_is_closed_without_a_commit_fails_its_job(url, library, db, client, orders):
+    async def handle(job, *, commits):
+        connection = await resolved(LIBRARIES[url.partition(":")[0]][library](url))
+        database = database_of(connection)
+        async with job:
+            if await database.autocommits():
+                await database.execute("{begin}")
+            await quorumlog.aio.sql.first_time(connection, job, name="billing")
+            if commits:
+                await resolved(connection.commit())
+                await database.query("SELECT 1 FROM ledger")
+            await database.close()
+
+    with client.worker(orders, prefetch=2) as worker:
+        asyncio.run(handle(worker.get(), commits=True))
+        with pytest.raises(InvalidRequest):
+            asyncio.run(handle(worker.get(), commits=False))
+    assert client.queues.describe(orders).totals == {"acked": 1, "retried": 1}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("url", ["postgresql"], indirect=True)
+@pytest.mark.parametrize("orm", [False, True])
+def test_the_commit_of_an_aborted_transaction_fails_its_job(url, orm, db, connect, client, orders):
+    def handle(own, job):
+        sql.first_time(own, job, name="billing")
+        with suppress(Exception):
+            own.execute(text("select mistake") if orm else "select mistake")
+        own.commit()
+
+    with (
+        closing(LIBRARIES["postgresql"]["session"](url) if orm else connect()) as own,
+        client.worker(orders) as worker,
+        pytest.raises(InvalidRequest),
+        worker.get() as job,
+    ):
+        handle(own, job)
+    assert "acked" not in client.queues.describe(orders).totals
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("url", ["postgresql"], indirect=True)
+def test_a_rollback_fails_its_job_although_asyncpgs_pool_has_the_connection_again(url, db, client, orders):
+    async def handle(job, end):
+        async with asyncpg.create_pool(url, min_size=1) as pool, job, pool.acquire() as connection:
+            await (transaction := connection.transaction()).start()
+            await quorumlog.aio.sql.first_time(connection, job, name="billing")
+            await getattr(transaction, end)()
+
+    with client.worker(orders, prefetch=2) as worker:
+        asyncio.run(handle(worker.get(), "commit"))
+        with pytest.raises(InvalidRequest):
+            asyncio.run(handle(worker.get(), "rollback"))
+    assert client.queues.describe(orders).totals == {"acked": 1, "retried": 1}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("url", ["mysql"], indirect=True)
 @pytest.mark.parametrize("library", ["pymysql", "session", "aio-mysql", "aio-session"])
@@ -147,6 +221,8 @@ def test_an_implicit_commit_neither_loses_nor_repeats_a_job(url, library, db, cl
             if await resolved(api.first_time(connection, job, name="billing")):
                 await database.execute("TRUNCATE staging")
                 await database.execute("INSERT INTO ledger VALUES (:number)", number=int(job.value))
+            if (job.value, job.attempt) == (b"2", 2):
+                return  # it forgets to commit
             if job.attempt == 1:
                 if job.value != b"2":  # which leaves its transaction open
                     await resolved(connection.rollback() if job.value == b"0" else connection.commit())
@@ -182,21 +258,96 @@ def test_a_scoped_session_is_rolled_back(url, concurrency, db, client, orders):
 
 
 @pytest.mark.parametrize("orm", [False, True])
-def test_a_program_that_commits_later_keeps_the_work_of_its_other_jobs(url, orm, db, connect, client, orders, caplog):
-    attempts._warn_of_open_transaction.cache_clear()
+def test_a_manual_consumer_keeps_the_work_of_earlier_records_and_commits_after_it(
+    url, orm, db, connect, client, orders
+):
+    errors = [TimeoutError()]
 
-    def handle(job):
-        book(connection, job)
-        if fails(job):
+    def handle(record):
+        book(connection, record)
+        if record.value == b"1" and errors:
             spoil(connection)
-            raise TimeoutError
-        return True
+            raise errors.pop()
 
-    with closing(LIBRARIES[url.partition(":")[0]]["session"](url) if orm else connect()) as connection:
-        work(client, orders, handle)
+    with (
+        closing(LIBRARIES[url.partition(":")[0]]["session"](url) if orm else connect()) as connection,
+        client.consumer(orders, group=orders, commit="manual", stop="latest") as consumer,
+    ):
+        with pytest.raises(TimeoutError):
+            consumer.run(handle)
+        consumer.run(handle)
+        with pytest.raises(InvalidRequest):
+            consumer.commit()
+        consumer.commit({(orders, 0): 0})  # which covers no record
         connection.commit()
+        consumer.commit()
     assert ledger(db) == [0, 1, 2]
-    assert sum(one.levelname == "WARNING" and "first_time" in one.message for one in caplog.records) == 1
+
+
+@on_sqlite
+@pytest.mark.parametrize("way", ["run", "loop", "batches"])
+@pytest.mark.parametrize("blocking", [True, False])
+def test_a_record_whose_entry_is_uncommitted_comes_again(way, blocking, db, cluster, client, orders):
+    forgets = [True]
+
+    def handle(*records):
+        for record in records:
+            book(db, record)
+        if not (forgets and forgets.pop()):
+            db.commit()
+
+    async def read_async():
+        async with aio.connect(cluster.bootstrap) as own, own.consumer(orders, group=orders, stop="latest") as consumer:
+            if way == "run":
+                await consumer.run(handle)
+            else:
+                async for work in consumer if way == "loop" else consumer.batches():
+                    handle(work) if way == "loop" else handle(*work)
+
+    def read():
+        with client.consumer(orders, group=orders, stop="latest") as consumer:
+            if way == "run":
+                consumer.run(handle)
+            else:
+                for work in consumer if way == "loop" else consumer.batches():
+                    handle(work) if way == "loop" else handle(*work)
+
+    for outcome, booked in ((pytest.raises(InvalidRequest), []), (nullcontext(), [0, 1, 2])):
+        with outcome:
+            read() if blocking else asyncio.run(read_async())
+        assert ledger(db) == booked
+
+
+def test_a_job_is_not_acked_before_the_commit_of_its_entry(db, client, orders):
+    def in_block(job):
+        with job:
+            sql.first_time(db, "a plain id", name="billing")
+
+    def acked_in_block(job):
+        with job:
+            book(db, job)
+            job.ack()
+
+    def acked(job):
+        book(db, job)
+        job.ack()
+
+    with client.worker(orders) as worker:
+        for handle in in_block, acked_in_block, acked:
+            with pytest.raises(InvalidRequest):
+                handle(job := worker.get())
+        with pytest.raises(InvalidRequest):
+            job.ack()
+        db.commit()
+        assert (ledger(db), db.execute("select 1 from quorumlog_inbox").fetchone()) == ([], None)
+        book(db, job)
+        db.commit()
+        job.ack()
+        with worker.get() as job:  # a repeat needs no commit
+            book(db, job)
+            db.commit()
+            book(db, job)
+    assert client.queues.describe(orders).totals == {"acked": 2, "retried": 2}
 
 
 @on_sqlite
@@ -229,14 +380,14 @@ def test_an_exception_fails_each_job_and_the_transaction_around_it(blocking, kin
 
 def test_a_block_around_the_job_commits_no_failed_attempt(shared, db, client, orders):
     with client.worker(orders) as worker:
-        for _ in range(4):
-            with getattr(shared, "transaction", nullcontext)(), suppress(TimeoutError), worker.get() as job:
+        for error in TimeoutError, InvalidRequest:
+            with getattr(shared, "transaction", nullcontext)(), pytest.raises(error), worker.get() as job:  # noqa: PT012
                 book(shared, job)
-                if fails(job):
-                    spoil(shared)
+                if error is TimeoutError:
                     raise TimeoutError
             shared.commit()
-    assert ledger(db) == [0, 1, 2]
+    assert ledger(db) == []
+    assert "acked" not in client.queues.describe(orders).totals
 
 
 @pytest.mark.slow

@@ -3,7 +3,7 @@
 import json
 import subprocess
 import sys
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from datetime import timedelta
 from functools import partial
 from importlib import import_module
@@ -402,6 +402,18 @@ def test_the_inbox_needs_an_atomic_block(alias):
         sql.first_time(db, record, name="billing")
     with transaction.atomic(using=alias):
         assert [sql.first_time(db, record, name="billing") for _ in range(2)] == [True, False]
+
+
+def test_an_atomic_block_that_is_rolled_back_fails_its_job(client):
+    client.queues.create("bookings", backoff=0)
+    with client.producer() as producer:
+        producer.send("bookings", "v")
+    with client.worker("bookings") as worker:
+        for outcome in pytest.raises(InvalidRequest), nullcontext():
+            with outcome, worker.get() as job, transaction.atomic():
+                assert sql.first_time(django.db.connection, job, name="billing")
+                transaction.set_rollback(job.attempt == 1)
+    assert client.queues.describe("bookings").totals == {"acked": 1, "retried": 1}
 
 
 def test_an_implicit_commit_in_an_atomic_block_loses_no_job(client):
