@@ -35,6 +35,10 @@ DEAD_ERROR: Final = "ql-dead-error"
 DEAD_ERROR_BYTES_MAX: Final = 3000
 DEAD_SIZE_LIMIT: Final = "ql-dead-size-limit"
 """The queue's max.message.bytes, if the record would not fit it again: it came compressed, or only just fitted."""
+DEAD_HEADERS: Final = (
+    *(DEAD_QUEUE, DEAD_QUEUE_ID, DEAD_PARTITION, DEAD_OFFSET, DEAD_EPOCH),
+    *(DEAD_ATTEMPTS, DEAD_REASON, DEAD_ERROR, DEAD_SIZE_LIMIT),
+)
 
 
 def label_run(record: pb.Record, schedule: str, due_ms: int) -> None:

@@ -6,6 +6,8 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 
 REPLY_TO: Final = "ql-reply-to"
+REPLY_QUEUE: Final = "ql-reply-queue"
+"""In a request: the only queue whose workers answer it. Without it, any does."""
 ACCEPTS_ERROR: Final = "ql-accepts-error"
 """In a request: its sender knows REPLY_ERROR. Any other would take such a reply for a result."""
 REPLY_ERROR: Final = "ql-reply-error"

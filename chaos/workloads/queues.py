@@ -86,7 +86,7 @@ async def _send(stage: Stage, client: aio.Client, name: str, rate: float) -> Non
     async def send(queue: str, value: str, kind: str) -> None:
         due = wall_seconds() + 3 * rng.random() ** 3 if kind in ("delayed", "cancel") else None
         key = str(rng.randrange(20))
-        priority = rng.randrange(3)
+        priority = rng.randrange(3) if queue == BY_PRIORITY else None
         ttl = "50ms" if kind == "ttl" else None
         with _recorded(recorder, "send", queue=queue, value=value, due=due):
             sent: Any = await (await producer.send(queue, value, key=key, priority=priority, ttl=ttl, at=due))

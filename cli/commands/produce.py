@@ -18,8 +18,8 @@ from quorumlog.cli.output import Progress, note, note_ignored
 from quorumlog.cli.queue_names import add_vhost, resolve
 from quorumlog.cli.schema.encoding import Writers, writers_of
 from quorumlog.common.paths import path_argument
-from quorumlog.core.message_ids import keeping_id
-from quorumlog.core.producer.options import option_headers
+from quorumlog.core.producer.headers import ExactHeaders
+from quorumlog.core.producer.options import option_headers, with_options
 from quorumlog.core.refusals import needing
 from quorumlog.errors import DeliveryFailed, QuorumlogError, UnknownPartition
 from quorumlog.futures import SendFuture
@@ -154,9 +154,7 @@ class _Sender:
         self._topic = topic
         self._arguments = arguments
         self._headers = tuple((name, value.encode()) for name, value in arguments.header)
-        self._headers += option_headers(arguments.priority, arguments.ttl, arguments.tag)
-        if arguments.priority:
-            producer._producer._on_priority(topic)
+        self._options = option_headers(arguments.priority, arguments.ttl, arguments.tag)
         self._delayed = arguments.delay is not None or arguments.at is not None
         self._unprinted: deque[SendFuture] = deque()
         self._progress = Progress()
@@ -194,12 +192,14 @@ class _Sender:
         if self._delayed and record.timestamp is not None:
             self._warn(path, record.line, "has a timestamp, which is ignored with --delay or --at")
         keep_partition = arguments.partition is None and not arguments.repartition
+        headers = with_options(record.headers + self._headers, self._options)
         try:
             return self._producer.send(
                 self._topic,
                 record.value,
                 key=record.key,
-                headers=keeping_id(headers) if (headers := record.headers + self._headers) else None,
+                headers=ExactHeaders(headers) if headers else None,
+                priority=arguments.priority,
                 partition=record.partition if keep_partition else arguments.partition,
                 timestamp=None if self._delayed else record.timestamp,
                 delay=arguments.delay,

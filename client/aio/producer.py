@@ -12,13 +12,16 @@ from quorumlog.aio.consumer import Consumer
 from quorumlog.aio.producing.buffering import Buffering, not_transactional
 from quorumlog.aio.producing.conditional import Append, ConditionalWriter, behind_earlier_sends
 from quorumlog.aio.producing.dispatch import STARVED_SECONDS
+from quorumlog.aio.producing.priorities import highest_priority, priority_refused
+from quorumlog.aio.producing.routes import TopicLookups
 from quorumlog.aio.producing.send_tracer import SendTracer
 from quorumlog.aio.timers import HalfMessage, Preparing
 from quorumlog.aio.transaction import Transaction
-from quorumlog.core.message_ids import ForwardedHeaders
+from quorumlog.core.producer.batch import Headers
 from quorumlog.core.producer.core import ProducerSettings
-from quorumlog.core.producer.options import option_headers
-from quorumlog.core.producer.send_plan import HeadersLike, check_record, headers_for, headers_of
+from quorumlog.core.producer.headers import ForwardedHeaders
+from quorumlog.core.producer.options import option_headers, with_options
+from quorumlog.core.producer.send_plan import HeadersLike, as_bytes, check_record, headers_of
 from quorumlog.core.producer.timing import half_timing, timing_of
 from quorumlog.core.sends import mark_retrieved
 from quorumlog.errors import DeliveryFailed, FailedBatch, InvalidRequest, Outcome, TimedOut, leaving
@@ -42,13 +45,13 @@ class Producer[V = bytes | str, K = bytes | str](Buffering):
     def __init__(self, cluster: Cluster, settings: ProducerSettings, tracer: SendTracer | None = None) -> None:
         self._serializer = settings.serializer
         self._on_dropped: Callable[[Producer[Any, Any]], None] | None = None
-        self._on_priority: Callable[[str], None] = lambda _: None
         super().__init__(cluster, settings, tracer)
 
     @override
     def _set_up(self, cluster: Cluster) -> None:
         super()._set_up(cluster)
         self._conditional = ConditionalWriter(cluster, self._settings, self._tracer)
+        self._priority_lookups = TopicLookups()
 
     def transaction(self, consumer: Consumer[Any, Any] | None = None, *, timeout: Timeout = 120.0) -> Transaction:
         """Return a transaction for a `with` block. What this producer sends in it takes effect together, or not at all.
@@ -101,12 +104,13 @@ class Producer[V = bytes | str, K = bytes | str](Buffering):
             topic: the topic's name.
             value: bytes, str (sent as UTF-8), or an object for the `value_codec`. None is a tombstone.
             key: records with the same key go to the same partition, in their order.
-            headers: a mapping of names to bytes or str, or pairs if a name repeats.
+            headers: a mapping of names to bytes or str, or pairs if a name repeats. Of a received message's headers,
+                those that belong to its delivery are left out, and its `ql-id` is replaced.
             partition: overrides the partition that the key selects.
             timestamp: the record's time; by default now.
             delay: store the record now, and append it after this long. The result's `handle` can cancel it.
             at: like `delay`, with a datetime or Unix time.
-            priority: 0 to 255; a queue with `priorities` delivers higher ones first.
+            priority: from 0 to the queue's `priorities`; higher ones are delivered first.
             ttl: a queue dead-letters the message once it has waited this long, such as "90s".
             tag: for queues that filter by `tags`.
             expected_offset: append only if the partition ends at this offset. The call then waits for the result, up to
@@ -120,15 +124,23 @@ class Producer[V = bytes | str, K = bytes | str](Buffering):
             OffsetConflict: the partition does not end at `expected_offset`.
         """
         seconds = None if timeout is None else limit("timeout", timeout)
+        pairs = headers_of(headers) if headers is not None else ()  # once: they may come from an iterator
+        if type(pairs) is ForwardedHeaders:
+            _, key_data = check_record(*self._serializer.record(topic, None, key))
+            with pairs.forward(topic, key_data) as forward:
+                sent = await self.send(
+                    topic, value, key=key, headers=pairs.with_id(forward), partition=partition, timestamp=timestamp,
+                    delay=delay, at=at, priority=priority, ttl=ttl, tag=tag, expected_offset=expected_offset,
+                    timeout=timeout,
+                )  # fmt: skip
+                forward.is_undone = self._undone_check(sent)
+                return sent
         if self._serializer.has_codec:
             value, key = self._serializer.record(topic, value, key)
-        pairs = headers_of(headers) if headers is not None else ()  # once: they may come from an iterator
-        if pairs and type(pairs) is ForwardedHeaders:
-            pairs = pairs.for_message(topic, *check_record(value, key))
         if priority is not None or ttl is not None or tag is not None:
-            pairs += option_headers(priority, ttl, tag)
-            if priority:
-                self._on_priority(topic)
+            pairs = with_options(pairs, option_headers(priority, ttl, tag))
+            if priority and not self._may_skip_priority_check(topic, priority):
+                await self._check_priority(topic, priority, Deadline(seconds))
         timing = None if delay is None and at is None else timing_of(delay, at, timestamp)
         if expected_offset is not None:
             append = Append(topic, partition, expected_offset, [value], [key], timestamp, pairs, timing is not None)
@@ -181,9 +193,9 @@ class Producer[V = bytes | str, K = bytes | str](Buffering):
         """
         deadline, timing = Deadline(limit("timeout", timeout)), half_timing(checker, check_after)
         data, key_data = self._serializer.record(topic, value, key)
-        pairs = headers_for(topic, data, key_data, headers)
+        given = headers_of(headers or ())
 
-        async def store() -> HalfMessage:
+        async def store(pairs: Headers) -> HalfMessage:
             seen = self.progress(topic)
             while not (
                 sent := self.try_send(topic, data, key=key_data, headers=pairs, partition=partition, timing=timing)
@@ -197,7 +209,13 @@ class Producer[V = bytes | str, K = bytes | str](Buffering):
             message = f"the half message for {topic} was not confirmed within {deadline.timeout} s"
             raise TimedOut(message, hint="if it is stored later, its checker decides", outcome=Outcome.UNKNOWN)
 
-        return Preparing(store())
+        async def store_forwarded(pairs: ForwardedHeaders) -> HalfMessage:
+            with pairs.forward(topic, as_bytes("key", key_data)) as forward:
+                half = await store(tuple(pairs.with_id(forward)))
+                forward.is_undone = lambda: half._is_rolled_back
+                return half
+
+        return Preparing(store_forwarded(given) if type(given) is ForwardedHeaders else store(given))
 
     async def send_many(
         self,
@@ -245,6 +263,39 @@ class Producer[V = bytes | str, K = bytes | str](Buffering):
                 seen = self.progress(topic)
             parts.append(part)
         return BulkFuture(parts)
+
+    def _undone_check(self, sent: SendFuture) -> Callable[[], bool]:
+        """Return a function that tells whether a send of just now has failed, or its transaction was aborted."""
+        transaction = None if self._transactions is None else self._transactions.current
+        return lambda: sent._error() is not None or (transaction is not None and transaction._state == "aborted")
+
+    def _may_skip_priority_check(self, topic: str, priority: int) -> bool:
+        """Whether the topic is known to take this priority. Thread-safe."""
+        route = self._routes.get(topic)
+        return route is not None and priority <= (route.priority_max or 0)
+
+    async def _check_priority(self, topic: str, priority: int, deadline: Deadline) -> None:
+        """Look the topic's queues up. Raises InvalidRequest if none has this priority, and what `ready` raises."""
+        while (route := self._routes.get(topic)) is None:
+            await Producer.ready(self, topic, deadline, -1)
+        if deadline.timeout is None:
+            deadline = Deadline(self._settings.lookup_timeout)
+        found: list[int] = []
+
+        async def find(_: str, until: Deadline) -> None:
+            route.priority_max = await highest_priority(self._cluster, topic, priority, until)
+            found.append(route.priority_max)
+
+        while priority > (route.priority_max or 0):
+            if found:
+                raise priority_refused(topic, priority, found[0])
+            # This may wait for another send's lookup instead, which ends early if that one's priority is lower.
+            await self._priority_lookups.wait(topic, deadline, find, self._check_usable)
+
+    @override
+    async def _shut(self) -> None:
+        await self._priority_lookups.cancel()
+        await super()._shut()
 
     async def _append(self, append: Append, timeout: Timeout) -> BatchCompletion:
         """Append conditionally, after the records that are already buffered."""

@@ -14,11 +14,16 @@ from grpc import aio
 from quorumlog.aio.background import Background
 from quorumlog.aio.cluster import METADATA_SECONDS, Cluster, Deadline, ask_nodes
 from quorumlog.aio.producer import Producer
+from quorumlog.aio.queueing.asked_queues import Asked, AskedQueues
 from quorumlog.aio.rpc.channels import Connection, no_answer
 from quorumlog.codecs import Codec, decode_reply_value
 from quorumlog.core.producer.batch import Headers
+from quorumlog.core.producer.headers import ExactHeaders, ForwardedHeaders
+from quorumlog.core.producer.send_plan import as_bytes
+from quorumlog.core.producer.serializer import Serializer
 from quorumlog.core.queues.job import headers_of
 from quorumlog.core.queues.setting_kinds import SECONDS_MAX
+from quorumlog.core.received_headers import as_received
 from quorumlog.core.replies import ReplyFuture, reply_header
 from quorumlog.errors import (
     ConnectionFailed,
@@ -29,10 +34,12 @@ from quorumlog.errors import (
     RequestFailed,
     Retriable,
     TimedOut,
+    UnknownTopic,
     client_closed,
 )
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.replies import ACCEPTS_ERROR, REPLY_ERROR
+from quorumlog.proto.queue_headers import TTL
+from quorumlog.proto.replies import ACCEPTS_ERROR, REPLY_ERROR, REPLY_QUEUE
 from quorumlog.records import Reply
 from quorumlog.util.clock import monotonic
 from quorumlog.util.durations import Timeout
@@ -95,6 +102,7 @@ class Requester:
     def __init__(self, cluster: Cluster, producer: Producer[Any, Any]) -> None:
         self._cluster = cluster
         self._producer = producer
+        self._asked = AskedQueues(cluster)
         self._inbox_id = cluster.rng.randbytes(16)
         self._node_id = 0
         self._inboxes: dict[Connection, _Inbox] = {}
@@ -116,24 +124,49 @@ class Requester:
         with suppress(DeliveryFailed):
             await self._producer.close(timeout=0)
 
-    async def request(self, topic: str, value: object, key: object, headers: Headers, timeout: float | None) -> Reply:
+    async def request(
+        self, name: str, value: object, key: object, headers: Headers, serializer: Serializer, timeout: float | None
+    ) -> Reply:
         """See `Client.request`."""
+        deadline = Deadline(timeout)
+        try:
+            asked = await self._asked.find(name, headers, deadline)
+        except Retriable as error:
+            message = f"no reply from {name}, because the request was not sent: {error.message}"
+            raise TimedOut(message, hint=error.hint, outcome=Outcome.NOT_APPENDED) from error
+        value, key = serializer.record(asked.topic, value, key)
+        try:
+            if type(headers) is not ForwardedHeaders:
+                return await self._ask(asked, value, key, headers, deadline)
+            with headers.forward(asked.topic, as_bytes("key", key)) as forward:
+                return await self._ask(asked, value, key, headers.with_id(forward), deadline)
+        except TimedOut, UnknownTopic:
+            self._asked.doubt(name)
+            raise
+
+    async def _ask(self, asked: Asked, value: object, key: object, headers: Headers, deadline: Deadline) -> Reply:
+        name = asked.queue or asked.topic
+        timeout = deadline.timeout
+        if asked.queue is not None:
+            headers += ((REPLY_QUEUE, asked.queue.encode()),)
         # Whoever has read one request knows the inbox, and must not be able to answer the others.
         request_id, sent = self._cluster.rng.getrandbits(63), None
         answer = self._waiting[request_id] = asyncio.Future[Reply | QuorumlogError]()
         try:
-            async with asyncio.timeout(timeout):
+            async with asyncio.timeout(deadline.left()):
                 await self._opened.wait()
                 if not answer.done():
                     headers += (reply_header(self._node_id, self._inbox_id, request_id), (ACCEPTS_ERROR, b"1"))
-                    ttl = None if timeout is None else timedelta(seconds=min(timeout, SECONDS_MAX))
-                    sent = await self._producer.send(topic, value, key=key, headers=headers, ttl=ttl)
+                    ttl = _ttl_of(headers, timeout)
+                    sent = await self._producer.send(
+                        asked.topic, value, key=key, headers=ExactHeaders(headers), ttl=ttl
+                    )
                     await sent
                 result = await answer
         except TimeoutError:
             stored = sent is not None and sent.done()
             raise TimedOut(
-                f"no reply from {topic} within {timeout} s",
+                f"no reply from {name} within {timeout} s",
                 hint="check that a worker runs and replies"
                 if stored
                 else "the request is unconfirmed: run quorumlog doctor",
@@ -145,7 +178,7 @@ class Requester:
             raise result.with_traceback(None)
         if (reason := dict(result.headers).get(REPLY_ERROR)) is not None:
             raise RequestFailed(
-                f"the request to {topic} failed: {reason.decode(errors='replace') or 'it was rejected'}",
+                f"the request to {name} failed: {reason.decode(errors='replace') or 'it was rejected'}",
                 hint="see the worker's log or the queue's dead letters",
                 outcome=Outcome.UNKNOWN,
             )
@@ -191,7 +224,9 @@ class Requester:
 
     def _on_reply(self, response: pb.InboxResponse) -> None:
         row = response.record
-        self._answer(response.request_id, Reply(row.value if row.HasField("value") else None, headers_of(row)))
+        self._answer(
+            response.request_id, Reply(row.value if row.HasField("value") else None, as_received(headers_of(row)))
+        )
 
     def _answer(self, request_id: int, result: Reply | QuorumlogError) -> None:
         if (answer := self._waiting.get(request_id)) is not None and not answer.done():
@@ -201,6 +236,14 @@ class Requester:
         for request_id in self._waiting:
             self._answer(request_id, self._error)
         self._opened.set()
+
+
+def _ttl_of(headers: Headers, timeout: float | None) -> timedelta | None:
+    """Return the time to live that a request's timeout gives it; None if its own header says less."""
+    own_ms = dict(headers).get(TTL) or b""
+    if timeout is None or (own_ms.isdigit() and float(own_ms) < timeout * 1000):
+        return None
+    return timedelta(seconds=min(timeout, SECONDS_MAX))
 
 
 def decode_reply(reply: Reply, codec: Codec[Any] | None, *, is_guess: bool = False) -> Reply:

@@ -15,9 +15,10 @@ from quorumlog.aio.rpc.requests import METADATA_SECONDS, ask_metadata
 from quorumlog.aio.timers import resolve
 from quorumlog.codecs import CodecLike
 from quorumlog.core.cron import remarks_on, standard_rule, zone_name
-from quorumlog.core.message_ids import without_id
+from quorumlog.core.message_ids import ID_HEADER
+from quorumlog.core.producer.headers import without
 from quorumlog.core.producer.rows import row_of
-from quorumlog.core.producer.send_plan import HeadersLike, headers_for
+from quorumlog.core.producer.send_plan import HeadersLike, headers_of
 from quorumlog.core.producer.serializer import Serializer
 from quorumlog.core.producer.timing import valid_name
 from quorumlog.core.refusals import needing
@@ -98,7 +99,7 @@ class Schedules:
         """`put` for an encoded record, and for a caller that shows the remarks on the rule itself."""
         deadline = Deadline(limit("timeout", timeout))
         # With an id, the inbox would take every later run for a repeat.
-        row = row_of(value, key, without_id(headers_for(topic, value, key, headers)))
+        row = row_of(value, key, without(headers_of(headers or ()), ID_HEADER))
         schedule = pb.Schedule(name=valid_name("schedule", name), cron=standard_rule(cron), zone=zone_name(zone))
         schedule.skip_if_pending = bool(skip_if_pending)
         with needing("write"):

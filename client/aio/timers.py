@@ -15,6 +15,7 @@ from quorumlog.aio.rpc.channels import Connection
 from quorumlog.core.handles import Handle
 from quorumlog.core.producer.timing import valid_name
 from quorumlog.core.queues.job import headers_of
+from quorumlog.core.received_headers import as_received
 from quorumlog.errors import AlreadyResolved, InvalidRequest, Outcome, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import UnresolvedMessage
@@ -68,6 +69,7 @@ class HalfMessage:
         self.id = handle
         self._cluster = cluster
         self._decided = False
+        self._is_rolled_back = False
 
     async def commit(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> None:
         """Let the message be delivered. Safe to repeat.
@@ -88,6 +90,7 @@ class HalfMessage:
     async def _resolve(self, wanted: int, timeout: Timeout) -> None:
         self._decided = True
         resolution = await _decide(self._cluster, self.id, timeout, commit=wanted == pb.ResolveResponse.SENT)
+        self._is_rolled_back = resolution == pb.ResolveResponse.CANCELLED
         if resolution != wanted:
             what, outcome = _OUTCOMES[resolution]
             raise AlreadyResolved(
@@ -176,7 +179,7 @@ class Checker:
                 for timer_id, row in zip(due.timer_ids, due.records, strict=True):
                     handle = str(Handle(due.topic, due.topic_id, due.partition, timer_id))
                     key, value = row.key if row.HasField("key") else None, row.value if row.HasField("value") else None
-                    await self._answer(UnresolvedMessage(handle, due.topic, key, value, headers_of(row)))
+                    await self._answer(UnresolvedMessage(handle, due.topic, key, value, as_received(headers_of(row))))
         except QuorumlogError as error:
             if not error.may_pass and error.code not in self._warned:
                 self._warned.add(error.code)

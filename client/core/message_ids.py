@@ -1,95 +1,101 @@
-"""The header `ql-id`, by which the inbox knows a repeat. A message that inherits another's gets one of its own.
+"""The header `ql-id`, by which the inbox knows a repeat. A message that is sent with another's gets one of its own.
 
-The new id is a hash of the old one, the new message, and how many equal messages came before it. So a retried handler
-gives its messages the same ids in any order, and two different messages never share one.
+The new id is a hash of the old one, the topic and the key, so every attempt of a handler gives the same. The value is
+left out, because it may hold the time. The sends are not numbered, because a job that resumes skips some. So a second
+message with the same topic and key would pass for a repeat, and is refused.
 """
 
 import re
-from collections import Counter
-from contextvars import ContextVar
+from collections.abc import Callable
 from hashlib import blake2b
-from threading import Lock
+from types import TracebackType
+from typing import Self, override
 
-from quorumlog.core.handlers import HANDLED
+from quorumlog.errors import InvalidRequest, Outcome
 
 ID_HEADER = "ql-id"
 _GENERATED_ID = re.compile(rb"[0-9a-f]{32}")
-_REMEMBERED_MAX = 1024
-
-_Pairs = tuple[tuple[str, bytes | None], ...]
+_UNMARKED_MAX = 1024
 
 
 class ReceivedId(bytes):
-    """The id of one delivery of a message."""
+    """The id of one delivery of a message. A retry gets a new object."""
 
-    def __init__(self, _: bytes) -> None:
-        self.forwards: Counter[bytes] = Counter()
-        """How often it was passed on, by the hash of the new message."""
+    is_in_inbox = False
+    """True once `first_time` was asked about this delivery: the handler's transaction then commits only once."""
+
+    @property
+    def forwards(self) -> dict[bytes, Forward]:
+        """The messages that were sent with it, by their ids. Created on demand, because most ids are only read."""
+        forwards: dict[bytes, Forward] = vars(self).setdefault("_forwards", {})
+        return forwards
+
+    def __copy__(self) -> Self:
+        return self
+
+    def __deepcopy__(self, _: object) -> Self:
+        return self
+
+    @override
+    def __reduce__(self) -> tuple[type[Self], tuple[bytes]]:
+        return type(self), (bytes(self),)  # `forwards` refers to futures
 
 
-class ForwardedHeaders(tuple[tuple[str, bytes | None], ...]):
-    """Checked headers that hold the id of a received message."""
+class Forward:
+    """A message that is sent with a received id. Send it in a `with` block, which raises InvalidRequest if another
+    message of this delivery has its id. A send that raises, or is undone later, frees the id for another try.
+    """
 
-    source: ReceivedId
-
-    def for_message(self, topic: str, value: bytes | None, key: bytes | None) -> _Pairs:
-        """Return the headers with the new message's own id."""
+    def __init__(self, source: ReceivedId, topic: str, key: bytes | None) -> None:
         digest = blake2b(digest_size=16)
-        for part in self.source, topic.encode(), key, value:
+        for part in source, str(topic).encode(errors="replace"), key:
             digest.update(b"-" if part is None else b"%d:" % len(part))
             digest.update(part or b"")
-        message = digest.digest()
-        with _lock:
-            self.source.forwards[message] += 1
-            digest.update(b"%d" % self.source.forwards[message])
-        return (*without_id(self), (ID_HEADER, digest.hexdigest().encode()))
+        self.id = digest.hexdigest().encode()
+        self.is_undone: Callable[[], bool] = lambda: False
+        """Whether the send has failed, or was aborted or rolled back."""
+        self._source: ReceivedId | None = source
+        """None once the block has begun: the source then refers to this object, and a cycle would keep both."""
+        self._topic = topic
+
+    def __enter__(self) -> Self:
+        assert self._source is not None
+        forwards = self._source.forwards
+        self._source = None
+        earlier = forwards.setdefault(self.id, self)
+        if earlier is not self and not earlier.is_undone():
+            raise InvalidRequest(
+                f"a message with this {ID_HEADER} and key was already sent to {self._topic}, so the inbox would skip "
+                "this one as a repeat",
+                hint=f"give it an id of its own as a str, the same in every attempt: headers={{**dict(job.headers), "
+                f'"{ID_HEADER}": f"{{order_id}}-{{item_id}}"}}',
+                outcome=Outcome.NOT_APPENDED,
+            )
+        forwards[self.id] = self
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if error is not None:
+            self.is_undone = lambda: True
 
 
-class RecordSource:
-    """Stands for a consumer in the context of each thread or task that reads from it."""
-
-    is_open = True
-
-
-READING: ContextVar[RecordSource | None] = ContextVar("quorumlog.reading", default=None)
-
-_lock = Lock()
-_of_records: dict[tuple[int, int], tuple[ReceivedId, object]] = {}
-"""The latest ids that came from consumers' records, by the identity of their bytes and of the running `run` call.
-
-Each value also refers to those two, so that their identities are not used again.
-"""
+_unmarked: dict[int, tuple[ReceivedId, bytes]] = {}
+"""The latest ids that other libraries have received, by the identity of their bytes, which each value keeps in use."""
 
 
 def received_id(value: object) -> ReceivedId | None:
     """Return the value of a header `ql-id` if it comes from a received message, or None if the program has chosen it.
 
-    A job marks its id. A record does not, which would slow down every fetch. So bytes count as a record's id where
-    the program reads or handles messages, and anywhere if they have the form of our own ids.
+    Another library, such as a Kafka consumer, marks nothing. So bytes in the form of our own ids count as received.
     """
     if isinstance(value, ReceivedId):
         return value
-    if type(value) is not bytes or not value:
+    if type(value) is not bytes or not _GENERATED_ID.fullmatch(value):
         return None
-    handled = HANDLED.get()
-    reading = READING.get()
-    is_reader = handled is not None or (reading is not None and reading.is_open)
-    if not is_reader and not _GENERATED_ID.fullmatch(value):
-        return None
-    with _lock:
-        source, _ = _of_records.setdefault((id(value), id(handled)), (ReceivedId(value), (value, handled)))
-        if len(_of_records) > _REMEMBERED_MAX:
-            del _of_records[next(iter(_of_records))]
+    source, _ = _unmarked.setdefault(id(value), (ReceivedId(value), value))
+    if len(_unmarked) > _UNMARKED_MAX:
+        for oldest in list(_unmarked)[: _UNMARKED_MAX // 2]:
+            _unmarked.pop(oldest, None)
     return source
-
-
-def without_id(headers: _Pairs) -> _Pairs:
-    """Return the other headers."""
-    return tuple(pair for pair in headers if pair[0] != ID_HEADER)
-
-
-def keeping_id(headers: _Pairs) -> tuple[tuple[str, bytes | str | None], ...]:
-    """Return headers whose id `send` leaves as it is, for a copy of the same message."""
-    return tuple(
-        (name, value.decode() if name == ID_HEADER and value and value.isascii() else value) for name, value in headers
-    )

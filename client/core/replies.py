@@ -10,8 +10,8 @@ from quorumlog.core.producer.send_plan import HeadersLike
 from quorumlog.errors import InvalidRequest, RecordTooLarge
 from quorumlog.futures import WaitableCompletion
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.queue_headers import DEAD_REASON
-from quorumlog.proto.replies import REPLY_TO, reply_too_large
+from quorumlog.proto.queue_headers import DEAD_QUEUE, DEAD_REASON
+from quorumlog.proto.replies import REPLY_QUEUE, REPLY_TO, reply_too_large
 from quorumlog.util.durations import Timeout
 
 # A reply address is NODE_ID.INBOX_ID.REQUEST_ID. It holds no host name, so a record cannot make a worker connect
@@ -24,10 +24,21 @@ def reply_header(node_id: int, inbox_id: bytes, request_id: int) -> tuple[str, b
     return REPLY_TO, f"{node_id}.{inbox_id.hex()}.{request_id}".encode()
 
 
-def is_request(headers: Headers) -> bool:
-    """Whether a caller awaits a reply to this message. False for a dead letter, although it keeps its reply address."""
+def is_request(headers: Headers, queue: str) -> bool:
+    """Whether a caller awaits this queue's reply. False for a dead letter, although it keeps its reply address."""
     named = dict(headers)
-    return DEAD_REASON not in named and _ADDRESS.fullmatch(named.get(REPLY_TO) or b"") is not None
+    is_asked = named.get(REPLY_QUEUE) in (None, queue.encode())
+    return is_asked and DEAD_REASON not in named and _ADDRESS.fullmatch(named.get(REPLY_TO) or b"") is not None
+
+
+def check_asked(request: Headers, queue: str) -> None:
+    """Raise InvalidRequest if the request is for another queue. The dead letter of the asked one may be answered."""
+    named = dict(request)
+    if (asked := named.get(REPLY_QUEUE)) is not None and asked not in (queue.encode(), named.get(DEAD_QUEUE)):
+        raise InvalidRequest(
+            f"the request asks queue {asked.decode(errors='replace')}, so queue {queue} cannot answer it",
+            hint=f"send no reply here, or let the caller ask {queue}",
+        )
 
 
 def reply_to(request: Headers, value: bytes | str | None, headers: HeadersLike | None) -> tuple[int, pb.ReplyRequest]:

@@ -8,8 +8,8 @@ from typing import Any, Self
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.producer import Producer as AsyncProducer
 from quorumlog.aio.producing.conditional import Append
-from quorumlog.core.message_ids import ForwardedHeaders
-from quorumlog.core.producer.options import option_headers
+from quorumlog.core.producer.headers import ForwardedHeaders
+from quorumlog.core.producer.options import option_headers, with_options
 from quorumlog.core.producer.send_plan import HeadersLike, check_record, headers_of
 from quorumlog.core.producer.timing import timing_of
 from quorumlog.errors import ForkedProcess, leaving, producer_closed
@@ -102,12 +102,13 @@ class Producer[V = bytes | str, K = bytes | str]:
             topic: the topic's name.
             value: bytes, str (sent as UTF-8), or an object for the `value_codec`. None is a tombstone.
             key: records with the same key go to the same partition, in their order.
-            headers: a mapping of names to bytes or str, or pairs if a name repeats.
+            headers: a mapping of names to bytes or str, or pairs if a name repeats. Of a received message's headers,
+                those that belong to its delivery are left out, and its `ql-id` is replaced.
             partition: overrides the partition that the key selects.
             timestamp: the record's time; by default now.
             delay: store the record now, and append it after this long. The result's `handle` can cancel it.
             at: like `delay`, with a datetime or Unix time.
-            priority: 0 to 255; a queue with `priorities` delivers higher ones first.
+            priority: from 0 to the queue's `priorities`; higher ones are delivered first.
             ttl: a queue dead-letters the message once it has waited this long, such as "90s".
             tag: for queues that filter by `tags`.
             expected_offset: append only if the partition ends at this offset. The call then waits for the result, up to
@@ -115,15 +116,25 @@ class Producer[V = bytes | str, K = bytes | str]:
             timeout: how long to wait for room in the buffer and for the topic lookup; the delivery itself has
                 `delivery_timeout`.
         """
+        pairs = headers_of(headers) if headers is not None else ()  # once: they may come from an iterator
+        if type(pairs) is ForwardedHeaders:
+            _, key_data = check_record(*self._serializer.record(topic, None, key))
+            with pairs.forward(topic, key_data) as forward:
+                sent = self.send(
+                    topic, value, key=key, headers=pairs.with_id(forward), partition=partition, timestamp=timestamp,
+                    delay=delay, at=at, priority=priority, ttl=ttl, tag=tag, expected_offset=expected_offset,
+                    timeout=timeout,
+                )  # fmt: skip
+                forward.is_undone = self._producer._undone_check(sent)
+                return sent
         if self._serializer.has_codec:
             value, key = self._serializer.record(topic, value, key)
-        pairs = headers_of(headers) if headers is not None else ()
-        if pairs and type(pairs) is ForwardedHeaders:
-            pairs = pairs.for_message(topic, *check_record(value, key))
         if priority is not None or ttl is not None or tag is not None:
-            pairs += option_headers(priority, ttl, tag)
-            if priority:
-                self._producer._on_priority(topic)
+            pairs = with_options(pairs, option_headers(priority, ttl, tag))
+            if priority and not self._producer._may_skip_priority_check(topic, priority):
+                self._portal.call(
+                    self._producer._check_priority(topic, priority, Deadline(limit("timeout", timeout))), timeout
+                )
         timing = None if delay is None and at is None else timing_of(delay, at, timestamp)
         if expected_offset is not None:
             append = Append(topic, partition, expected_offset, [value], [key], timestamp, pairs, timing is not None)

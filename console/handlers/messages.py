@@ -16,7 +16,7 @@ from quorumlog.console.search import BYTES_MAX, FIRST_WINDOW, SECONDS_MAX, Newes
 from quorumlog.console.viewing import View
 from quorumlog.core.consumer.fetch_requests import FetchSettings
 from quorumlog.core.consumer.positions import Where, to_start
-from quorumlog.core.message_ids import keeping_id
+from quorumlog.core.producer.headers import ExactHeaders
 from quorumlog.errors import Outcome, QuorumlogError, Throttled, TimedOut
 from quorumlog.records import Offset, RecordMetadata, TopicPartition
 from quorumlog.tools.notation.positions import Position, lookup_for
@@ -217,7 +217,7 @@ async def _send(account: Account, name: str, record: InputRecord) -> RecordMetad
         name,
         record.value,
         key=record.key,
-        headers=keeping_id(record.headers),
+        headers=ExactHeaders(record.headers),
         partition=record.partition,
         timestamp=record.timestamp,
         timeout=TIMEOUT,

@@ -21,6 +21,7 @@ from quorumlog.codecs import JSON
 from quorumlog.core.producer.timing import valid_name
 from quorumlog.core.queues.settings import QueueChanges, to_policy
 from quorumlog.errors import InvalidRequest, QueueExists
+from quorumlog.proto.queue_headers import PRIORITY
 from quorumlog.sql import Outbox
 from quorumlog.sync import Client
 from quorumlog.util.clock import wall_seconds
@@ -94,11 +95,14 @@ class Backend(BaseTaskBackend):
 
     def send(self, stored: Any) -> None:
         """Write the job of a stored result to the outbox."""
+        priority = stored.priority - TASK_MIN_PRIORITY
         _OUTBOX.send(
             connections[self.database],
             self.queue_of(stored.queue_name),
             {"task": stored.task_path, "id": stored.id, "backend": self.alias},
-            priority=stored.priority - TASK_MIN_PRIORITY,
+            # As a header it is not checked, so a queue without priorities takes the tasks that ask for none.
+            headers={PRIORITY: str(priority)},
+            priority=priority if stored.priority else None,
             at=stored.run_after,
         )
 

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from quorumlog.aio.client import Client
 from quorumlog.common.mqtt_shares import is_share_queue
-from quorumlog.core.message_ids import keeping_id
+from quorumlog.core.producer.headers import ExactHeaders
 from quorumlog.errors import QuorumlogError, UnknownTopic
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto.internal_pb2 import ClusterSnapshot, TopicState
@@ -170,7 +170,7 @@ async def _keep(client: Client, topic: TopicState, kept_name: str) -> int:
                     kept_name,
                     record.value,
                     key=record.key,
-                    headers=keeping_id(record.headers),
+                    headers=ExactHeaders(record.headers),
                     partition=0,
                     timestamp=timestamp,
                 )

@@ -15,7 +15,6 @@ from quorumlog.aio.consumer import Consumer
 from quorumlog.aio.credentials import Login
 from quorumlog.aio.lifetime import Lifetime
 from quorumlog.aio.producer import Producer
-from quorumlog.aio.producing.priorities import PriorityCheck
 from quorumlog.aio.replies import Requester
 from quorumlog.aio.rpc.tls import TlsFolder
 from quorumlog.aio.table import TableFollower
@@ -55,7 +54,6 @@ class ClientBase:
     def _set_up(self) -> None:
         self._cluster = self._new_cluster(random.Random())
         self._lifetime = Lifetime(self._cluster)
-        self._priority_check = PriorityCheck(self._cluster, self._lifetime._spawn)
         self._process = PROCESS.generation
         self._open: dict[Worker | Consumer | Checker | Requester | TableFollower, None] = {}
         self._lost: list[FailedBatch] = []
@@ -96,7 +94,6 @@ class ClientBase:
             self._adopt(producer)
 
     def _adopt(self, producer: Producer[Any, Any]) -> Producer[Any, Any]:
-        producer._on_priority = self._priority_check
         self._lifetime.add(producer)
         if producer._transactions is not None:
             self._lifetime._spawn(producer._transactions.start)

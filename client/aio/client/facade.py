@@ -46,7 +46,7 @@ from quorumlog.core.consumer.decoding import Deserializer, OnDecodeError
 from quorumlog.core.consumer.fetch_requests import FetchSettings, OnDiverged, Reset
 from quorumlog.core.consumer.positions import Partitions, Where, check_partitions, to_start
 from quorumlog.core.producer.core import DELIVERY_SECONDS, LINGER_SECONDS, ProducerSettings
-from quorumlog.core.producer.send_plan import HeadersLike, headers_for
+from quorumlog.core.producer.send_plan import HeadersLike, headers_of
 from quorumlog.core.producer.serializer import Serializer
 from quorumlog.core.replies import reply_to
 from quorumlog.errors import InvalidRequest
@@ -420,6 +420,7 @@ class Client(ClientBase):
         """Send a request to a queue or topic, and return the first reply. In a queue it expires after `timeout`.
 
         Args:
+            topic: the queue that is to answer, or a topic that has at most one queue for this request.
             value, key, headers: the request, as for `Producer.send`.
             value_codec, key_codec: encode the request.
             reply_codec: decodes the reply. None: `value_codec`.
@@ -429,7 +430,8 @@ class Client(ClientBase):
             TimedOut: no reply came, though the request may have been processed; also what `Producer.send` raises.
         """
         self._check_usable()
-        value, key = Serializer(value_codec, key_codec).record(topic, value, key)
+        require_text("topic", topic, "pass the name as a str")
+        serializer = Serializer(value_codec, key_codec)
         is_guess = reply_codec is None
         reply_codec = reply_codec or value_codec
         codec = None if reply_codec is None else codec_for(reply_codec, "reply_codec")
@@ -437,8 +439,8 @@ class Client(ClientBase):
             settings = ProducerSettings(delivery_timeout=DELIVERY_SECONDS, detached=True)
             self._requester = Requester(self._cluster, self._adopt(make_producer(self._cluster, settings)))
             self._remember(self._requester)
-        pairs = headers_for(topic, value, key, headers)
-        reply = await self._requester.request(topic, value, key, pairs, limit("timeout", timeout))
+        pairs = headers_of(headers or ())
+        reply = await self._requester.request(topic, value, key, pairs, serializer, limit("timeout", timeout))
         return decode_reply(reply, codec, is_guess=is_guess)
 
     async def reply(

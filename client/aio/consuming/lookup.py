@@ -18,6 +18,7 @@ from quorumlog.core.metadata import Topic
 from quorumlog.core.producer.send_plan import column_of
 from quorumlog.core.producer.serializer import encode_with
 from quorumlog.core.queues.job import headers_of
+from quorumlog.core.received_headers import as_received
 from quorumlog.core.refusals import needing
 from quorumlog.errors import DecodeFailed, InvalidRequest, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
@@ -226,5 +227,12 @@ def _record(topic: str, partition: int, key: bytes, row: pb.Record) -> Record | 
     if row.offset == NO_RECORD:
         return None
     return Record(
-        topic, partition, row.offset, row.timestamp_ms / 1000, key, row.value, headers_of(row), row.leader_epoch
+        topic,
+        partition,
+        row.offset,
+        row.timestamp_ms / 1000,
+        key,
+        row.value,
+        as_received(headers_of(row)),
+        row.leader_epoch,
     )

@@ -14,7 +14,6 @@ from typing import override
 from quorumlog.aio.cluster import Deadline
 from quorumlog.core.consumer.cursor import Cursor, Hold, Mark, Reading
 from quorumlog.core.handlers import Handled, note_position
-from quorumlog.core.message_ids import READING, RecordSource
 from quorumlog.core.sends import SENDS_POLL_SECONDS, MessageSends, log_failed_send
 from quorumlog.errors import DeliveryFailed, TimedOut
 from quorumlog.futures import COLLECTORS, BatchCompletion, Collector
@@ -42,7 +41,6 @@ class RecordSends:
         """Failures that `review` has not seen."""
         self._on_failure = weakref.WeakMethod(on_failure)  # a context must not keep the consumer alive
         self._pending: dict[tuple[Cursor, BatchCompletion], Hold] = {}
-        self._source = RecordSource()
         self._reader = _Reader(self, self._handled)
         self._reading_task: asyncio.Task[object] | None = None
         self._creator = _Creator(self, None)
@@ -51,8 +49,6 @@ class RecordSends:
 
     def collect(self) -> None:
         """Count the sends of the calling thread or task, instead of those of the previous reader."""
-        if READING.get() is not self._source:
-            READING.set(self._source)
         if self.enabled and self._reader not in COLLECTORS.get():
             self._reader.open = False
             self._reader, self._reading_task = _Reader(self, self._handled), _current_task()
@@ -137,7 +133,6 @@ class RecordSends:
     def close(self) -> None:
         """Leave further failures to the producers' logs. No commit may follow."""
         self.enabled = self._reader.open = self._creator.open = False
-        self._source.is_open = False
         if self._uncommitted is not None:
             self._uncommitted.open = False
         self.sources, self._reading_task = (), None

@@ -1,6 +1,7 @@
 """Inspects and changes the AMQP topology."""
 
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Self
 
@@ -8,8 +9,9 @@ from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.common.amqp.declared import exchange_arguments, queue_arguments, queue_type
-from quorumlog.core.message_ids import ID_HEADER, received_id
-from quorumlog.core.producer.send_plan import headers_for
+from quorumlog.core.message_ids import ID_HEADER, Forward, received_id
+from quorumlog.core.producer.send_plan import as_bytes
+from quorumlog.core.received_headers import is_of_delivery
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import (
@@ -20,6 +22,7 @@ from quorumlog.proto.amqp_fields import (
     encode_table,
     to_bytes,
 )
+from quorumlog.proto.amqp_headers import KEY
 from quorumlog.util.durations import Timeout, limit
 
 _Change = pb.ChangeAmqpTopologyRequest
@@ -324,21 +327,26 @@ class Amqp:
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> bool:
         """Publish a message at least once, and return whether it had a route. `properties` have pika's names."""
-        if (
-            properties
-            and isinstance(headers := properties.get("headers"), Mapping)
-            and received_id(headers.get(ID_HEADER))
-        ):
-            own_id = headers_for(f"{exchange}/{routing_key}", body, None, {ID_HEADER: headers[ID_HEADER]})
-            properties = {**properties, "headers": {**headers, **dict(own_id)}}
+        properties = dict(properties or {})
+        forwarding: AbstractContextManager[object] = nullcontext()
+        if isinstance(given := properties.get("headers"), Mapping):
+            properties["headers"] = headers = {
+                name: value for name, value in given.items() if not is_of_delivery(name, value)
+            }
+            if (source := received_id(headers.get(ID_HEADER))) is not None:
+                key = headers.get(KEY)
+                key_data = as_bytes("key", key) if isinstance(key, str | bytes) else None
+                forwarding = Forward(source, f"{vhost}/{exchange}/{routing_key}", key_data)
+                headers[ID_HEADER] = forwarding.id
         request = pb.PublishAmqpRequest(
             vhost=vhost,
             exchange=exchange,
             routing_key=to_bytes(routing_key),
-            properties=_properties(properties or {}),
+            properties=_properties(properties),
             body=body,
         )
-        return (await self._apply(request, timeout)).routed
+        with forwarding:
+            return (await self._apply(request, timeout)).routed
 
     async def _apply(self, request: _Change | pb.PublishAmqpRequest, timeout: Timeout) -> pb.AmqpResult:
         async def call(connection: Connection, seconds: float) -> pb.AmqpResult:

@@ -3,6 +3,7 @@
 import asyncio
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from typing import Any, override
@@ -11,7 +12,8 @@ from quorumlog.aio.background import Background
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline
 from quorumlog.aio.producer import Producer
 from quorumlog.aio.producing.conditional import init_producer
-from quorumlog.aio.producing.routes import Route, check_partition_type, keyless, no_partition
+from quorumlog.aio.producing.priorities import priority_refused
+from quorumlog.aio.producing.routes import LIMIT_SECONDS, Route, check_partition_type, keyless, no_partition
 from quorumlog.aio.producing.send_tracer import SendTracer
 from quorumlog.core.arguments import require_text
 from quorumlog.core.producer.batch import Headers, record_size_bytes
@@ -23,6 +25,7 @@ from quorumlog.core.producer.timing import Timing
 from quorumlog.errors import QuorumlogError, UnknownPartition, unexpected
 from quorumlog.futures import BatchCompletion, SendFuture
 from quorumlog.proto.murmur2 import partition_for_key
+from quorumlog.proto.queue_headers import PRIORITY_MAX
 from quorumlog.util.clock import monotonic, wall_ms
 from quorumlog.util.durations import When, timestamp_ms
 
@@ -48,6 +51,9 @@ class DetachedProducer(Producer[Any, Any]):
     def _set_up(self, cluster: Cluster) -> None:
         super()._set_up(cluster)
         self._placing: dict[str, Background[None]] = {}
+        self._checking: set[str] = set()
+        """The topics whose priorities are being looked up, by the tasks in `_checks`."""
+        self._checks: set[Background[None]] = set()
         self._holding = HoldingCore(self._settings, cluster.rng, cluster.trouble.last_error)
         self._sending = self._attach(self._holding, self._loop)
         self._sending.on_pass = self._holding.request_lookups
@@ -127,6 +133,19 @@ class DetachedProducer(Producer[Any, Any]):
         return part
 
     @override
+    def _may_skip_priority_check(self, topic: str, priority: int) -> bool:
+        """Always True, because no send waits for a lookup. Raises InvalidRequest once the lookup has shown a reason."""
+        route = self._routes.get(topic)
+        highest = None if route is None else route.priority_max
+        if (highest is None or priority > highest) and topic not in self._checking:
+            self._checking.add(topic)
+            with suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(self._start_checking, topic, context=Context())
+        if highest is not None and priority > highest:
+            raise priority_refused(topic, priority, highest)
+        return True
+
+    @override
     def progress(self, topic: str) -> int:
         return self._sending.progress
 
@@ -137,6 +156,18 @@ class DetachedProducer(Producer[Any, Any]):
         self._check_usable()
         self._cluster.pool.check_loop()
         await self._wait_for_room(topic, deadline, seen)
+
+    def _start_checking(self, topic: str) -> None:
+        async def check() -> None:
+            with suppress(QuorumlogError):  # the sends report what is wrong
+                await self._check_priority(topic, PRIORITY_MAX, Deadline(ATTEMPT_SECONDS))
+            await asyncio.sleep(LIMIT_SECONDS)  # so that refused sends do not ask all the time
+            self._checking.discard(topic)
+
+        if not self._closed:
+            task = Background(check)
+            self._checks.add(task)
+            task.add_done_callback(self._checks.discard)
 
     def _start_placing(self, topic: str) -> None:
         if not self._closed and topic not in self._placing:
@@ -189,7 +220,7 @@ class DetachedProducer(Producer[Any, Any]):
 
     @override
     async def _shut(self) -> None:
-        tasks = list(self._placing.values())
+        tasks = [*self._placing.values(), *self._checks]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)

@@ -1,37 +1,31 @@
-"""Warns when a message has a priority that no queue uses."""
+"""Refuses a priority that no queue of the topic would tell from a lower one."""
 
-from collections.abc import Callable, Coroutine
-from contextlib import suppress
-from functools import partial
-from typing import Any
-
-from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.cluster import Cluster, Deadline
-from quorumlog.aio.queueing.queue_calls import list_queues
-from quorumlog.errors import QuorumlogError, UnknownQueue
-from quorumlog.util.ignored import log_ignored
+from quorumlog.aio.queueing.queue_calls import find_queue, queues_of_topic
+from quorumlog.errors import InvalidRequest, Outcome
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.queue_headers import PRIORITY_MAX
 
 
-class PriorityCheck:
-    """Looks each topic's queues up once, in the background, so that no send waits or fails because of it."""
+async def highest_priority(cluster: Cluster, topic: str, wanted: int, deadline: Deadline) -> int:
+    """Return the highest priority of the topic's queues, or of its own queue if that takes `wanted`."""
+    own = await find_queue(cluster, topic, deadline)
+    if own is not None and own.topic == topic and _highest_of(own) >= wanted:
+        return _highest_of(own)  # the usual case needs no list of all queues
+    # Without queues, one with priorities may yet be attached, and start at the first record.
+    return max(map(_highest_of, await queues_of_topic(cluster, topic, deadline)), default=PRIORITY_MAX)
 
-    def __init__(self, cluster: Cluster, spawn: Callable[[Callable[[], Coroutine[Any, Any, None]]], None]) -> None:
-        self._cluster = cluster
-        self._spawn = spawn
-        self._seen: set[str] = set()
 
-    def __call__(self, topic: str) -> None:
-        """Note a send with a priority. Thread-safe."""
-        if topic not in self._seen:
-            self._seen.add(topic)
-            self._spawn(partial(self._check, topic))
+def _highest_of(queue: pb.Queue) -> int:
+    return PRIORITY_MAX if queue.policy.quorum_priorities else queue.policy.max_priority
 
-    async def _check(self, topic: str) -> None:
-        deadline = Deadline(DEFAULT_TIMEOUT)
-        with suppress(QuorumlogError):
-            with suppress(UnknownQueue):  # the usual case needs no list of all queues
-                if any(one.policy.max_priority for one in await list_queues(self._cluster, topic, deadline)):
-                    return
-            queues = [one for one in await list_queues(self._cluster, "", deadline) if one.topic == topic]
-            if queues and not any(one.policy.max_priority for one in queues):
-                log_ignored("priority", f"by queue {queues[0].name}, which was created without priorities")
+
+def priority_refused(topic: str, priority: int, highest: int) -> InvalidRequest:
+    """The error for a priority above the topic's highest."""
+    has = f"priorities only up to {highest}" if highest else "no priorities"
+    instead = f"use at most {highest}" if highest else "leave it out"
+    return InvalidRequest(
+        f"priority={priority} would have no effect: the queue of {topic} has {has}",
+        hint=f"{instead}, or create a queue with priorities={priority} (--priorities {priority})",
+        outcome=Outcome.NOT_APPENDED,
+    )

@@ -31,7 +31,16 @@ TOPIC_POLL_SECONDS = 0.5
 class Route:
     """The cached state for sending to one topic."""
 
-    __slots__ = ("compacted", "limit_asked_at", "limit_doubted", "partitioner", "sent_ms", "sticky_bytes", "topic_id")
+    __slots__ = (
+        "compacted",
+        "limit_asked_at",
+        "limit_doubted",
+        "partitioner",
+        "priority_max",
+        "sent_ms",
+        "sticky_bytes",
+        "topic_id",
+    )
 
     def __init__(self, topic_id: bytes, partitioner: StickyPartitioner, compacted: bool) -> None:
         self.compacted = compacted
@@ -40,6 +49,8 @@ class Route:
         self.sticky_bytes = 0
         self.sent_ms = 0
         """The timestamp of the latest record."""
+        self.priority_max: int | None = None
+        """The highest priority of the topic's queues. None until a send with a priority has looked it up."""
         self.limit_doubted = False
         self.limit_asked_at = -math.inf
 

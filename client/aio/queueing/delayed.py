@@ -11,9 +11,9 @@ from quorumlog.aio.queueing.scan import Scan
 from quorumlog.aio.timers import cancel
 from quorumlog.core.handles import Handle
 from quorumlog.core.queues.job import headers_of
+from quorumlog.core.received_headers import as_received
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.amqp_headers import plain_headers
 from quorumlog.records import DelayedMessage
 
 CONCURRENT_PARTITIONS = 8
@@ -113,6 +113,6 @@ def _message(handle: Handle, listed: pb.DelayedMessage) -> DelayedMessage:
         datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=listed.due_ms),
         row.key if row.HasField("key") else None,
         row.value if row.HasField("value") else None,
-        plain_headers(headers_of(row)),
+        as_received(headers_of(row)),
         listed.HasField("record"),
     )

@@ -8,6 +8,7 @@ from typing import Self
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Call, Cluster, Deadline
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.core.arguments import require_queue_name
+from quorumlog.errors import NotAuthorized, UnknownQueue
 from quorumlog.proto import client_pb2 as pb
 
 
@@ -18,6 +19,22 @@ async def list_queues(cluster: Cluster, name: str, deadline: Deadline) -> list[p
         return await connection.queues.ListQueues(pb.ListQueuesRequest(name=name), timeout=seconds)
 
     return list((await cluster.ask_anyone(call, deadline.left())).queues)
+
+
+async def find_queue(cluster: Cluster, name: str, deadline: Deadline) -> pb.Queue | None:
+    """Return the queue of that name, unless there is none that the user may see."""
+    try:
+        return next(iter(await list_queues(cluster, name, deadline))) if name else None
+    except UnknownQueue, NotAuthorized:
+        return None
+
+
+async def queues_of_topic(cluster: Cluster, topic: str, deadline: Deadline) -> list[pb.Queue]:
+    """Return the queues that take their messages from a topic, as far as the user may see them."""
+    try:
+        return [queue for queue in await list_queues(cluster, "", deadline) if queue.topic == topic]
+    except NotAuthorized:
+        return []
 
 
 @dataclass(frozen=True, slots=True)

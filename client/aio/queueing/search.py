@@ -10,9 +10,9 @@ from quorumlog.aio.queueing.queue_calls import RemoteQueue
 from quorumlog.aio.queueing.scan import Scan
 from quorumlog.core.arguments import require_whole_number
 from quorumlog.core.queues.job import headers_of
+from quorumlog.core.received_headers import as_received
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.amqp_headers import plain_headers
 from quorumlog.records import MessageState, PeekedRecord, Record
 
 OFFSET_MAX: Final = (1 << 63) - 2
@@ -23,7 +23,7 @@ _WAITING: Final = MessageState("waiting", 1, None, None, None)
 def record_of(topic: str, partition: int, row: pb.Record, state: MessageState | None = None) -> Record:
     """Return a stored message as a record."""
     key, value = row.key if row.HasField("key") else None, row.value if row.HasField("value") else None
-    headers = plain_headers(headers_of(row))
+    headers = as_received(headers_of(row))
     record = PeekedRecord(topic, partition, row.offset, row.timestamp_ms / 1000, key, value, headers, row.leader_epoch)
     record._state = state
     return record

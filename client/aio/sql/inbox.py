@@ -11,7 +11,7 @@ from quorumlog.aio.sql.attempts import Attempt, require_transaction
 from quorumlog.aio.sql.drivers import Database
 from quorumlog.aio.sql.inbox_rows import SET_MARKER
 from quorumlog.core.handlers import Handled, messages_in_hand
-from quorumlog.core.message_ids import ID_HEADER
+from quorumlog.core.message_ids import ID_HEADER, ReceivedId
 from quorumlog.core.queues.job import Job
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto.names import NAME_CHARACTERS_MAX
@@ -47,6 +47,9 @@ async def add_to_inbox(database: Database, message: object, name: object, *, blo
         hint = f"use 1 to {NAME_CHARACTERS_MAX} printable characters"
         raise InvalidRequest(f"name={name!r} is not an inbox name", hint=hint)
     message_id = _id_of(message)
+    received = dict(message.headers).get(ID_HEADER) if isinstance(message, Job | Record) else message
+    if isinstance(received, ReceivedId):
+        received.is_in_inbox = True
     insert = partial(_insert, database, name, message_id)
     if (handled := _handled_for(message)) is None:
         await require_transaction(database)

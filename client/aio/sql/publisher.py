@@ -157,7 +157,7 @@ class Publisher:
                 try:
                     headers = row.record_headers()
                     futures[number] = await producer.send(
-                        topic, value, key=key, headers=headers, timeout=TIMEOUT_SECONDS
+                        topic, value, key=key, headers=headers, priority=row.priority(), timeout=TIMEOUT_SECONDS
                     )
                     continue
                 except (UnknownTopic, NotAuthorized, RecordTooLarge, InvalidRequest) as error:

@@ -1,6 +1,7 @@
 """A message as a row of the outbox table."""
 
 import json
+import re
 import secrets
 from hashlib import blake2b
 from typing import NamedTuple
@@ -9,12 +10,18 @@ from quorumlog.aio.sql import schema
 from quorumlog.aio.sql.drivers import Database
 from quorumlog.aio.telemetry.switch import with_current_trace
 from quorumlog.core.message_ids import ID_HEADER
-from quorumlog.core.producer.options import option_headers
+from quorumlog.core.producer.batch import Headers
+from quorumlog.core.producer.headers import ForwardedHeaders, without
+from quorumlog.core.producer.options import option_headers, with_options
 from quorumlog.core.producer.send_plan import HeadersLike, check_record, headers_of
 from quorumlog.core.producer.timing import timing_of, valid_name
 from quorumlog.errors import InvalidRequest
+from quorumlog.proto.queue_headers import PRIORITY
 from quorumlog.util.durations import When
 
+_OWN_ID = re.compile(rb"[ -~]{1,200}")
+_CHECK_PRIORITY = "ql-check-priority"
+"""Among a row's headers: its priority was given as `priority=`, so the relay does the same. It is not sent."""
 _INSERT = """
     INSERT INTO quorumlog_outbox (id, topic, key_hash, since_ms, due_ms, headers, {key}, value)
     SELECT :id, :topic, :key_hash,
@@ -37,13 +44,22 @@ class Row(NamedTuple):
     def record_headers(self) -> tuple[tuple[str, bytes | str | None], ...]:
         """The headers to send. Raises InvalidRequest if the column is damaged."""
         identity = ID_HEADER, self.id  # as text, which `send` does not take for a forwarded id
+        return (*without(self._stored_headers(), _CHECK_PRIORITY), identity)
+
+    def priority(self) -> int | None:
+        """The `priority` to send it with, so that a queue without priorities refuses it."""
+        named = dict(self._stored_headers()) if _CHECK_PRIORITY in (self.headers or "") else {}
+        text = named.get(PRIORITY) or b""
+        return int(text) if text.isdigit() else None
+
+    def _stored_headers(self) -> Headers:
         if self.headers is None:
-            return (identity,)
+            return ()
         try:
             pairs = [(name, text and text.encode("latin-1")) for name, text in json.loads(self.headers)]
         except (ValueError, TypeError, AttributeError) as error:
             raise InvalidRequest(f"the row's headers are damaged: {error}", hint="correct or delete it") from None
-        return (*headers_of(pairs), identity)
+        return headers_of(pairs)
 
 
 async def add_row(
@@ -56,10 +72,39 @@ async def add_row(
     at: When | None,
 ) -> str:
     """Insert a message with an `encoded` value and key, and return its id."""
-    topic, (value, key), message_id = valid_name("topic", topic), check_record(*encoded), secrets.token_hex(16)
-    pairs = with_current_trace(headers_of(headers or ()) + option_headers(priority, None, tag))
-    # Forwarded headers carry the id of another message.
-    texts = [(name, None if data is None else data.decode("latin-1")) for name, data in pairs if name != ID_HEADER]
+    topic = valid_name("topic", topic)
+    value, key = check_record(*encoded)
+    given = headers_of(headers or ())
+    pairs = with_current_trace(with_options(without(given, ID_HEADER), option_headers(priority, None, tag)))
+    if priority:
+        pairs += ((_CHECK_PRIORITY, None),)
+    # After `first_time`, the transaction commits only once, so each of its rows is a new message.
+    if type(given) is ForwardedHeaders and not given.source.is_in_inbox:
+        with given.forward(topic, key) as forward:
+            return await _insert(database, forward.id.decode(), topic, key, value, pairs, at)
+    return await _insert(database, _own_id(given) or secrets.token_hex(16), topic, key, value, pairs, at)
+
+
+def _own_id(headers: Headers) -> str | None:
+    if not (given := dict(headers).get(ID_HEADER)):
+        return None
+    if not _OWN_ID.fullmatch(given):
+        raise InvalidRequest(
+            f"the outbox cannot store the {ID_HEADER} {given!r:.80}", hint="use up to 200 printable ASCII characters"
+        )
+    return given.decode()
+
+
+async def _insert(
+    database: Database,
+    message_id: str,
+    topic: str,
+    key: bytes | None,
+    value: bytes | None,
+    headers: Headers,
+    at: When | None,
+) -> str:
+    texts = [(name, None if data is None else data.decode("latin-1")) for name, data in headers]
     await database.lock_changed_rows()  # first, so that messages are numbered in the order of the changes
     await schema.insert(
         database,

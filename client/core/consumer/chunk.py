@@ -15,9 +15,9 @@ from typing import Any
 from quorumlog.core.consumer.cursor import Cursor, Mark, ParkedChunk, Reading
 from quorumlog.core.consumer.decoded_batch import Batch, DecodedBatch, memory_bytes
 from quorumlog.core.consumer.opened import OpenedBatch
+from quorumlog.core.received_headers import as_received
 from quorumlog.errors import BatchCorrupt, Fatal, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.amqp_headers import with_plain_headers
 from quorumlog.proto.batch import CONTROL, BatchInvalid, BatchLimits, RecordColumns, offsets_of, open_batch
 from quorumlog.proto.errors import kind_of
 from quorumlog.records import Record, TopicPartition
@@ -256,7 +256,8 @@ class Chunk(ParkedChunk):
             offsets = batch.offsets
         else:
             columns, offsets = read_batch(cursor.tp, batch)
-        columns = with_plain_headers(columns)
+        if any(columns.headers):
+            columns = columns._replace(headers=list(map(as_received, columns.headers)))
         if not self.valid:  # opening takes long enough for another thread to seek
             return columns, offsets, 0, 0
         first = bisect_left(offsets, position)

@@ -3,9 +3,15 @@
 import math
 
 from quorumlog.core.producer.batch import Headers
+from quorumlog.core.producer.headers import without
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto.queue_headers import PRIORITY, PRIORITY_MAX, TAG, TTL
 from quorumlog.util.durations import Period, period_seconds
+
+
+def with_options(headers: Headers, options: Headers) -> Headers:
+    """Add the result of `option_headers`. An option replaces a header of its name, such as a forwarded tag."""
+    return without(headers, *dict(options)) + options if headers and options else headers or options
 
 
 def option_headers(priority: object, ttl: Period | None, tag: object) -> Headers:

@@ -5,9 +5,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from operator import add
 from typing import Any, NamedTuple
 
-from quorumlog.core.message_ids import ID_HEADER, ForwardedHeaders, ReceivedId, received_id
 from quorumlog.core.producer.batch import RECORD_OVERHEAD_BYTES, Headers
+from quorumlog.core.producer.headers import ExactHeaders, passed_on
 from quorumlog.core.producer.partitioner import StickyPartitioner
+from quorumlog.core.received_headers import MARKED_NAMES
 from quorumlog.errors import InvalidRequest, Outcome, RecordTooLarge
 from quorumlog.proto.columns import RESERVED_HEADER_PREFIX, TRACE_HEADER
 from quorumlog.proto.errors import with_name
@@ -25,6 +26,7 @@ TOO_LARGE_HINT = (
 
 _CHECKED_NAMES_MAX = 1024
 _checked_names: set[str] = set()
+"""Valid names, except MARKED_NAMES."""
 _latest_headers: tuple[tuple[object, ...], Headers] = (), ()
 """As given and as checked. Many programs give every record the same headers."""
 
@@ -44,10 +46,11 @@ def check_record(value: object, key: object) -> tuple[bytes | None, bytes | None
     Raises:
         InvalidRequest: they are neither bytes nor str.
     """
-    return _as_bytes("value", value), _as_bytes("key", key)
+    return as_bytes("value", value), as_bytes("key", key)
 
 
-def _as_bytes(name: str, given: object) -> bytes | None:
+def as_bytes(name: str, given: object) -> bytes | None:
+    """Raises InvalidRequest, in which `name` says what was given."""
     if given is None or type(given) is bytes:
         return given
     if isinstance(given, (bytes, bytearray, memoryview)):
@@ -64,7 +67,7 @@ def _as_bytes(name: str, given: object) -> bytes | None:
 
 
 def headers_of(headers: HeadersLike) -> Headers:
-    """Return headers as pairs, in their order: as `ForwardedHeaders` if they have the id of a received message.
+    """Return the pairs to send, in their order: as `ForwardedHeaders` if they came with the id of a received message.
 
     Raises:
         InvalidRequest: a name is no string, cannot be encoded or is reserved, or a value is not bytes.
@@ -81,35 +84,25 @@ def headers_of(headers: HeadersLike) -> Headers:
         pass
     checked: list[tuple[str, bytes | None]] = []
     immutable = True
-    source: ReceivedId | None = None
+    may_be_received = False
     for pair in given:
         name, value = pair
         if type(name) is not str or name not in _checked_names:
             _check_name(name)
-            if name == ID_HEADER:
-                source = received_id(value)
-                immutable = False  # an equal id may be that of another delivery
+            may_be_received |= name in MARKED_NAMES
         if type(value) is bytes and type(pair) is tuple:
             checked.append(pair)
         elif type(value) is str and type(pair) is tuple and value.isascii():
             checked.append((name, value.encode()))
         else:
-            checked.append((name, _as_bytes(f"header {name!r}", value)))
+            checked.append((name, as_bytes(f"header {name!r}", value)))
             immutable = False
-    if source is not None:
-        forwarded = ForwardedHeaders(checked)
-        forwarded.source = source
-        return forwarded
+    if may_be_received:  # these are never kept as the latest: a marked value equals a plain one
+        return tuple(checked) if type(headers) is ExactHeaders else passed_on(given, checked)
     pairs = tuple(checked)
     if immutable:
         _latest_headers = given, pairs
     return pairs
-
-
-def headers_for(topic: str, value: object, key: object, headers: HeadersLike | None) -> Headers:
-    """Return the headers of a message whose value and key are encoded. A forwarded id is replaced by its own."""
-    pairs = headers_of(headers or ())
-    return pairs.for_message(topic, *check_record(value, key)) if isinstance(pairs, ForwardedHeaders) else pairs
 
 
 def _check_name(name: object) -> None:
@@ -129,7 +122,7 @@ def _check_name(name: object) -> None:
         )
     if len(_checked_names) >= _CHECKED_NAMES_MAX:
         _checked_names.clear()
-    if type(name) is str and name != ID_HEADER:  # `headers_of` looks at that one each time
+    if type(name) is str and name not in MARKED_NAMES:
         _checked_names.add(name)
 
 
@@ -147,7 +140,7 @@ def too_large(topic: str, size_bytes: int, size_bytes_max: int) -> RecordTooLarg
 def column_of(name: str, given: Iterable[Any]) -> Column:
     """Return the values or keys of a `send_many` as a sequence of bytes. Raises InvalidRequest."""
     column = given if isinstance(given, (list, tuple)) else list(given)
-    return column if set(map(type, column)) <= {bytes, type(None)} else [_as_bytes(name, one) for one in column]
+    return column if set(map(type, column)) <= {bytes, type(None)} else [as_bytes(name, one) for one in column]
 
 
 def plan_chunks(

@@ -10,14 +10,13 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, Self, override
 
 from quorumlog.core.handlers import Handled, Inbox, note_once, note_position
-from quorumlog.core.message_ids import ID_HEADER, ReceivedId
 from quorumlog.core.producer.send_plan import HeadersLike
-from quorumlog.core.replies import ReplyFuture, is_request, reply_to
+from quorumlog.core.received_headers import as_received
+from quorumlog.core.replies import ReplyFuture, check_asked, is_request, reply_to
 from quorumlog.core.sends import JobSends, log_failed_send
 from quorumlog.errors import Closed, InvalidRequest, QuorumlogError, RegistryUnavailable
 from quorumlog.futures import COLLECTORS, Collector, Completion, WaitableCompletion
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.amqp_headers import plain_headers
 from quorumlog.proto.queue_headers import DUE, SCHEDULE, cut_error
 from quorumlog.proto.replies import ACCEPTS_ERROR, REPLY_ERROR
 from quorumlog.util.durations import Duration, Timeout, seconds
@@ -172,7 +171,7 @@ class Job[V = Any, K = Any](Handled):
         self._stream = session.stream
         self._record = record
         self._values: dict[str, Any] | None = None
-        """The decoded "key" and "value", and the id. Created on demand: each container costs garbage collections."""
+        """The decoded "key", "value" and "headers". Created on demand: each container costs garbage collections."""
         self._future: SettleFuture | None = None
         self._settlement: pb.Settlement | None = None
         self._replying: ReplyFuture | None = None
@@ -223,14 +222,14 @@ class Job[V = Any, K = Any](Handled):
 
     @property
     def headers(self) -> tuple[tuple[str, bytes | None], ...]:
-        """Name and value of each header, in order."""
-        headers = plain_headers(headers_of(self._record))
-        for index, (name, value) in enumerate(headers):
-            if name == ID_HEADER and value:
-                if self._values is None:
-                    self._values = {}
-                marked = name, self._values.setdefault(ID_HEADER, ReceivedId(value))
-                return (*headers[:index], marked, *headers[index + 1 :])
+        """Name and value of each header, in order. A send with them passes on only those that outlast a delivery."""
+        if not self._record.headers:
+            return ()
+        if self._values is None:
+            self._values = {}
+        headers: tuple[tuple[str, bytes | None], ...] = self._values.get("headers") or self._values.setdefault(
+            "headers", as_received(headers_of(self._record))
+        )
         return headers
 
     @property
@@ -253,17 +252,20 @@ class Job[V = Any, K = Any](Handled):
             return None
 
     def reply(self, value: bytes | str | None, *, headers: HeadersLike | None = None) -> ReplyFuture:
-        """Answer a `Client.request`, without settling the job. Raises InvalidRequest if the job is not a request.
+        """Answer a `Client.request`, without settling the job. Raises InvalidRequest unless this queue was asked.
 
         A later ack is sent only once the reply has reached the requester's node, or cannot be delivered.
         """
+        check_asked(self.headers, self.queue)
         assert self._session.send_reply is not None
         future = self._session.send_reply(*reply_to(self.headers, value, headers))
         self._replying = self._replying or future
         return future
 
     def _awaits_reply(self) -> bool:
-        return self._replying is None and bool(self._record.headers) and is_request(headers_of(self._record))
+        return (
+            self._replying is None and bool(self._record.headers) and is_request(headers_of(self._record), self.queue)
+        )
 
     def ack(self) -> SettleFuture:
         """The job is done: remove the message, once its `reply` has left.

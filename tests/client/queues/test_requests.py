@@ -46,6 +46,41 @@ def test_a_failed_run_is_logged_and_gives_its_jobs_back(client, name, caplog):
         assert failing.get(timeout=30) is not None
 
 
+def test_only_the_queue_that_was_asked_answers(client, name):
+    audit, events = f"{name}-audit", f"{name}-events"
+    client.queues.create(name)
+    client.queues.create(audit, topic=name)
+    client.queues.create(events)
+    with ThreadPoolExecutor() as pool, client.producer() as producer, client.worker(name) as worker:
+        asking = pool.submit(client.request, name, "lamp", headers={"tenant": "acme"}, timeout=60)
+        with client.worker(audit) as auditor:
+
+            def fail(job):
+                with pytest.raises(quorumlog.InvalidRequest):
+                    job.reply("not asked")
+                auditor.stop()
+                raise KeyError
+
+            auditor.run(fail)
+        assert client.queues.peek(audit)  # it is retried, as any job
+        with worker.get(timeout=30) as job:
+            producer.send(events, "placed", headers=job.headers).result()
+            job.reply("order 17")
+        assert asking.result().value == b"order 17"
+    assert [one.headers for one in client.queues.peek(events)] == [(("tenant", b"acme"),)]
+
+
+def test_a_topic_with_several_queues_is_asked_by_the_name_of_one(cluster, client, name):
+    topic = client.topics.create(f"{name}-topic", partitions=1).name
+    client.queues.create(name, topic=topic)
+    with serving(client, name, lambda job: job.queue):
+        assert client.request(topic, "").value == name.encode()
+        client.queues.create(f"{name}-audit", topic=topic)
+        with cluster.connect() as caller, pytest.raises(quorumlog.InvalidRequest, match=f"{name}-audit"):
+            caller.request(topic, "")
+        assert client.request(name, "").value == name.encode()
+
+
 def reply_and_ack(job):
     job.reply(job.value)
     job.ack()

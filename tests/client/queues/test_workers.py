@@ -199,8 +199,24 @@ def test_a_running_worker_serves_added_partitions(cluster, client, name, monkeyp
         assert next(worker).partition == 1
 
 
-def test_a_priority_that_no_queue_uses_gets_a_warning(client, name, caplog):
+def test_a_priority_that_no_queue_has_is_refused(client, name):
+    topic = client.topics.create(f"{name}-topic", partitions=1).name
     client.queues.create(name)
-    send(client, name, b"a", b"b", priority=3)
-    until(lambda: f"ignored by queue {name}" in caplog.text)
-    assert take(client, name, 2) == [b"a", b"b"]
+    with client.producer() as producer, client.producer(detached=True) as detached:
+        producer.send(name, b"plain", priority=0)
+        with pytest.raises(quorumlog.InvalidRequest, match="priorit"):
+            producer.send(name, b"refused", priority=1)
+        client.queues.create(f"{name}-urgent", topic=name, priorities=3)
+        producer.send(name, b"urgent", priority=3)
+        with pytest.raises(quorumlog.InvalidRequest, match="priorit"):
+            producer.send(name, b"refused", priority=4)
+        producer.send(topic, b"a queue may follow", priority=9)
+
+        def is_refused():
+            try:
+                detached.send(f"{name}.dead", b"", priority=1)
+            except quorumlog.InvalidRequest:
+                return True
+
+        until(is_refused)
+    assert take(client, name, 2) == [b"plain", b"urgent"]

@@ -1,17 +1,22 @@
 """A message that is sent with another's headers is no repeat of it, nor of its siblings."""
 
+import sqlite3
 from contextlib import suppress
+from functools import partial
+from itertools import count
 
 import pytest
 
+from quorumlog import InvalidRequest, OffsetConflict, Record
 from quorumlog.cli.main import main
-from quorumlog.sql import first_time
+from quorumlog.core.received_headers import as_received
+from quorumlog.sql import Outbox, first_time, relay
 from tests.client.sql.helpers import on_sqlite, records
 from tests.harness.waiting import until
 
 pytestmark = pytest.mark.processes
 
-VALUES = [b"debit", b"credit", b"credit"]
+KEYS = [b"debit", b"credit", None]
 
 
 @on_sqlite
@@ -19,12 +24,17 @@ VALUES = [b"debit", b"credit", b"credit"]
 def test_each_forwarded_message_has_its_own_id_and_the_same_on_a_retry(db, client, topic, reader):
     source = f"{topic}.source"
     client.queues.create(source, backoff=0.001)
-    attempts = iter([VALUES, VALUES[::-1]])
+    attempts = iter([KEYS[:2], KEYS[:0:-1]])  # the second attempt resumes, and has another order
+    times = count()
 
     def forward(message):
-        for value in (values := next(attempts)):
-            producer.send(topic, value, headers=dict(message.headers), partition=0, priority=0).result()
-        if values is VALUES:
+        for key in (keys := next(attempts)):
+            send = partial(producer.send, topic, key=key, partition=0, priority=0)
+            send(str(next(times)), headers=dict(message.headers)).result()
+            with pytest.raises(InvalidRequest, match="ql-id"):
+                send("a second", headers=message.headers)
+        producer.send(topic, "own", headers=[*message.headers, ("ql-id", "own")], partition=0).result()
+        if KEYS[0] in keys:
             raise KeyError("the first attempt fails")
 
     def loop(consumer):
@@ -44,7 +54,55 @@ def test_each_forwarded_message_has_its_own_id_and_the_same_on_a_retry(db, clien
                 with pytest.raises(KeyError):
                     read()
                 read()
-    assert [first_time(db, one, name="ledger") for one in records(client, topic)] == [True] * 3 + [False] * 3
+    assert [first_time(db, one, name="ledger") for one in records(client, topic)] == [True] * 4 + [False] * 2
+
+
+def test_a_forward_that_was_not_stored_can_be_sent_again(client, topic):
+    headers = as_received((("ql-id", b"order-17"),))
+    with client.producer() as plain, client.producer(transactional_id=topic) as transactional:
+        with suppress(OffsetConflict):
+            plain.send(topic, "conflict", headers=headers, partition=0, expected_offset=99)
+        plain.prepare(topic, "rolled back", checker="c", headers=headers).rollback()
+        with suppress(KeyError), transactional.transaction():
+            transactional.send(topic, "aborted", headers=headers).result()
+            raise KeyError
+        with transactional.transaction():
+            transactional.send(topic, "stored", headers=headers)
+        with pytest.raises(InvalidRequest, match="ql-id"):
+            plain.prepare(topic, "a second", checker="c", headers=headers)
+    assert [one.value for one in until(lambda: records(client, topic))] == [b"stored"]
+
+
+@on_sqlite
+def test_the_outbox_derives_an_id_unless_the_inbox_guards_the_transaction(db):
+    def delivery():
+        return Record("orders", 0, 0, 0.0, None, b"", as_received((("ql-id", b"17"), ("ql-ttl-ms", b"5"))), 1)
+
+    def send(message, *own):
+        return Outbox().send(db, "payments", "", headers=(*message.headers, *own))
+
+    first, retry, guarded = delivery(), delivery(), delivery()
+    derived = send(first)
+    assert send(retry) == derived
+    with pytest.raises(InvalidRequest, match="ql-id"):
+        send(retry)
+    assert send(retry, ("ql-id", "mine")) == "mine"
+    assert first_time(db, guarded, name="billing")
+    assert len({derived, send(guarded), send(guarded)}) == 3
+    assert db.execute("select distinct headers from quorumlog_outbox").fetchall() == [(None,)]
+
+
+@on_sqlite
+def test_a_row_with_a_priority_that_its_queue_lacks_is_refused(db, client, topic):
+    client.queues.create(queue := f"{topic}.plain")
+    with db:
+        refused = Outbox().send(db, queue, "refused", priority=1)
+        Outbox().send(db, queue, "a header is not checked", headers={"ql-priority": "1"})
+        Outbox().send(db, topic, "sent", priority=1)
+    path = db.execute("pragma database_list").fetchone()[2]
+    assert relay(client, partial(sqlite3.connect, path), name=topic, until_idle=True) == 2
+    assert db.execute("select id from quorumlog_outbox").fetchall() == [(refused,)]
+    assert [name for name, _ in until(lambda: records(client, topic))[0].headers] == ["ql-id", "ql-priority"]
 
 
 def test_every_way_to_send_gives_a_new_id_and_an_import_keeps_it(cluster, client, topic, tmp_path):

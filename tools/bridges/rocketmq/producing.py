@@ -1,6 +1,7 @@
 """The calls of producers: send, end a transaction, and recall."""
 
 from quorumlog.aio.timers import HalfMessage
+from quorumlog.core.producer.headers import ExactHeaders
 from quorumlog.errors import AlreadyResolved, InvalidRequest, Outcome, QuorumlogError
 from quorumlog.futures import SendFuture
 from quorumlog.proto import rocketmq_pb2 as mq
@@ -48,7 +49,12 @@ async def send(caller: Caller, request: mq.SendRequest) -> mq.SendResponse:
 async def _buffer(caller: Caller, record: Outgoing) -> SendFuture:
     at = record.due_ms / 1000 or None
     return await caller.account.producer.send(
-        record.topic, record.value, key=record.key, headers=record.headers, at=at, timeout=caller.deadline.left()
+        record.topic,
+        record.value,
+        key=record.key,
+        headers=ExactHeaders(record.headers),
+        at=at,
+        timeout=caller.deadline.left(),
     )
 
 
@@ -58,7 +64,7 @@ async def _prepare(caller: Caller, record: Outgoing) -> str:
         record.topic,
         record.value,
         key=record.key,
-        headers=record.headers,
+        headers=ExactHeaders(record.headers),
         checker=checker_name(record.topic),
         check_after=record.check_after_ms / 1000,
         timeout=caller.deadline.left(),
