@@ -406,6 +406,7 @@ class ChangeSecurity(_message.Message):
     PREVIOUS_PASSWORDS_FIELD_NUMBER: _builtins.int
     REMOVE_GRANTS_FIELD_NUMBER: _builtins.int
     DELETIONS_FIELD_NUMBER: _builtins.int
+    FIRST_MECHANISMS_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """the new version; the change applies only to the one before"""
     secret: _builtins.bytes
@@ -428,6 +429,10 @@ class ChangeSecurity(_message.Message):
     def deletions(self) -> _containers.RepeatedCompositeFieldContainer[_client_pb2.DeletedUser]:
         """from feature level 13: users of any kind, for MQTT's sessions"""
 
+    @_builtins.property
+    def first_mechanisms(self) -> _containers.RepeatedCompositeFieldContainer[Global___FirstMechanism]:
+        """from feature level 15"""
+
     def __init__(
         self,
         *,
@@ -439,14 +444,74 @@ class ChangeSecurity(_message.Message):
         previous_passwords: _abc.Iterable[Global___PreviousPassword] | None = ...,
         remove_grants: _client_pb2.Grants | None = ...,
         deletions: _abc.Iterable[_client_pb2.DeletedUser] | None = ...,
+        first_mechanisms: _abc.Iterable[Global___FirstMechanism] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["put", b"put", "remove_grants", b"remove_grants"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deletions", b"deletions", "previous_passwords", b"previous_passwords", "put", b"put", "remove_acls", b"remove_acls", "remove_grants", b"remove_grants", "remove_users", b"remove_users", "secret", b"secret", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deletions", b"deletions", "first_mechanisms", b"first_mechanisms", "previous_passwords", b"previous_passwords", "put", b"put", "remove_acls", b"remove_acls", "remove_grants", b"remove_grants", "remove_users", b"remove_users", "secret", b"secret", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ChangeSecurity: _TypeAlias = ChangeSecurity  # noqa: Y015
+
+@_typing.final
+class FirstMechanism(_message.Message):
+    """A password that a Kafka client has set for one SCRAM mechanism. A second request may add the other."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USER_FIELD_NUMBER: _builtins.int
+    PRINCIPAL_FIELD_NUMBER: _builtins.int
+    SET_MS_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
+    principal: _builtins.str
+    """who has set it"""
+    set_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        user: _builtins.str = ...,
+        principal: _builtins.str = ...,
+        set_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["principal", b"principal", "set_ms", b"set_ms", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FirstMechanism: _TypeAlias = FirstMechanism  # noqa: Y015
+
+@_typing.final
+class ChangeScram(_message.Message):
+    """One user's part of Kafka's AlterUserScramCredentials."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USER_FIELD_NUMBER: _builtins.int
+    DELETE_FIELD_NUMBER: _builtins.int
+    SET_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
+    @_builtins.property
+    def delete(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """mechanisms"""
+
+    @_builtins.property
+    def set(self) -> _containers.RepeatedCompositeFieldContainer[_client_pb2.ScramCredential]: ...
+    def __init__(
+        self,
+        *,
+        user: _builtins.str = ...,
+        delete: _abc.Iterable[_builtins.str] | None = ...,
+        set: _abc.Iterable[_client_pb2.ScramCredential] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "set", b"set", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangeScram: _TypeAlias = ChangeScram  # noqa: Y015
 
 @_typing.final
 class PreviousPassword(_message.Message):
@@ -492,6 +557,7 @@ class SecurityRequest(_message.Message):
     SECRET_FIELD_NUMBER: _builtins.int
     GROUPS_FIELD_NUMBER: _builtins.int
     TOKEN_USES_FIELD_NUMBER: _builtins.int
+    SCRAM_FIELD_NUMBER: _builtins.int
     principal: _builtins.str
     rights: _builtins.bytes
     """digest of what authorized it; the leader refuses if that has changed"""
@@ -509,6 +575,10 @@ class SecurityRequest(_message.Message):
     def token_uses(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenUse]:
         """in place of all other fields; from feature level 11"""
 
+    @_builtins.property
+    def scram(self) -> Global___ChangeScram:
+        """the leader derives `wanted` from it anew; from feature level 15"""
+
     def __init__(
         self,
         *,
@@ -519,10 +589,11 @@ class SecurityRequest(_message.Message):
         secret: _builtins.bytes = ...,
         groups: _abc.Iterable[_builtins.str] | None = ...,
         token_uses: _abc.Iterable[Global___TokenUse] | None = ...,
+        scram: Global___ChangeScram | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["wanted", b"wanted"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["scram", b"scram", "wanted", b"wanted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "groups", b"groups", "principal", b"principal", "rights", b"rights", "secret", b"secret", "token_uses", b"token_uses", "wanted", b"wanted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "groups", b"groups", "principal", b"principal", "rights", b"rights", "scram", b"scram", "secret", b"secret", "token_uses", b"token_uses", "wanted", b"wanted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

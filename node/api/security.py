@@ -13,16 +13,18 @@ from quorumlog.node.api.context import RECOVERY_LOGIN, RequestContext, RequestRe
 from quorumlog.node.api.revocations import first_warnings, revocation_warnings
 from quorumlog.node.api.tokens.leavers import LeaverWarnings
 from quorumlog.node.broker.broker import Broker
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.security.decisions import (
     decide,
     for_recovery,
     rights_of,
 )
 from quorumlog.node.security.rotation import salts_of
+from quorumlog.node.security.scram_changes import plan_change
 from quorumlog.node.util.tasks import Refused, check
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.internal_pb2 import ChangeSecurity, SecurityRequest
+from quorumlog.proto.internal_pb2 import ChangeScram, ChangeSecurity, SecurityRequest
 
 QUESTIONS_MAX: Final = 64
 
@@ -110,14 +112,38 @@ class SecurityApi:
         own = [user for user in request.update_users if user.name == context.principal and context.login]
         if not own or request != pb.AlterSecurityRequest(update_users=own, keep_previous_ms=request.keep_previous_ms):
             self.api.access.check(context, "alter_security")
+        wanted = for_recovery(broker.catalogue.security, request) if context.login == RECOVERY_LOGIN else request
+        response = await self._submit(context, wanted, broker)
+        return await self._alter(context, request, broker) if response is None else response
+
+    def alter_scram(self, context: RequestContext, change: ChangeScram, reply: Reply[pb.AlterSecurityResponse]) -> None:
+        """Set or delete single SCRAM mechanisms of a user."""
+        alter = partial(self._alter_scram, context, change)
+        self.api.when_current(context, "change_password", pb.AlterSecurityResponse, alter, reply)
+
+    async def _alter_scram(
+        self, context: RequestContext, change: ChangeScram, broker: Broker
+    ) -> pb.AlterSecurityResponse:
+        self.api.access.check(context, "alter_security")
+        plan = plan_change(broker.catalogue.security, change, context.principal or "", broker.clock.wall_ms())
+        if isinstance(plan, pb.Error):
+            raise Refused(plan)
+        leader_plans = broker.catalogue.feature_level >= FeatureLevel.SCRAM_PAIRS  # until 0.10
+        response = await self._submit(context, plan.request, broker, change if leader_plans else None)
+        return await self._alter_scram(context, change, broker) if response is None else response
+
+    async def _submit(
+        self, context: RequestContext, wanted: pb.AlterSecurityRequest, broker: Broker, scram: ChangeScram | None = None
+    ) -> pb.AlterSecurityResponse | None:
+        """Have the leader make an authorized change. None if it must be authorized again."""
         state = broker.catalogue.security
-        wanted = for_recovery(state, request) if context.login == RECOVERY_LOGIN else request
         principal = context.principal or ""
         certificates = broker.config.takes_client_certificates
         if isinstance(expected := decide(state, wanted, certificates=certificates), pb.Error):
             raise Refused(expected)
         authorized = SecurityRequest(
             wanted=wanted,
+            scram=scram,
             principal=principal,
             groups=sorted(context.groups),
             rights=rights_of(state, principal),
@@ -130,7 +156,7 @@ class SecurityApi:
         response = await broker.parts.access.alter_security(authorized)
         if response.stale:
             await broker.context.metadata.current()
-            return await self._alter(context, request, broker)
+            return None
         if response.error.retriable:
             self._audit(context, "security_change_unconfirmed", expected)
         check(response.error)

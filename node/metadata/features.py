@@ -39,6 +39,8 @@ class FeatureLevel(IntEnum):
     """A mirror reports the archive that its source serves, and the promoted topic is served from it."""
     SOFT_HOLDS = 15
     """Soft holds give way to a filling disk, unused groups make room, and a group records a takeover of its commits."""
+    SCRAM_PAIRS = 15
+    """The leader decides a change of single SCRAM mechanisms, and records a first one that a second may follow."""
 
 
 NEWEST: Final = max(FeatureLevel)

@@ -9,8 +9,9 @@ def previous_password(state: SecurityState, user: pb.User, keep_ms: int, now_ms:
     """What to remember when an existing user gets these credentials. None if that stays as it is."""
     valid_until_ms = now_ms + keep_ms if keep_ms else 0
     if (before := state.users[user.name]) != user:
-        # Kafka's tools replace one mechanism at a time.
-        credentials = [one for one in before.credentials if one not in user.credentials] or list(before.credentials)
+        credentials = [one for one in before.credentials if one not in user.credentials]
+        if before.credentials and not credentials:  # a second mechanism for the same password
+            return None
         login = state.logins[user.name]
     elif (kept := state.kept_password(user.name, now_ms)) is not None:
         # The same password again, as in a retry. That changes the time, but never revives a password.

@@ -10,7 +10,7 @@ from quorumlog.common.oidc.names import labelled
 from quorumlog.node.security.grants import Grants
 from quorumlog.node.security.policy import Policy
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.internal_pb2 import ChangeSecurity, PreviousPassword
+from quorumlog.proto.internal_pb2 import ChangeSecurity, FirstMechanism, PreviousPassword
 from quorumlog.proto.scram import IMPORTED_HASHES
 
 SEEN_USERS_MAX: Final = 5000
@@ -41,6 +41,8 @@ class SecurityState:
         self.logins: dict[str, bytes] = {}
         """By user: a value that changes with the password. An open connection holds the one that it logged in with."""
         self.previous_passwords: dict[str, PreviousPassword] = {}
+        self.first_mechanisms: dict[str, FirstMechanism] = {}
+        """By user whose last change set only one SCRAM mechanism: who did that, and when."""
         self.token_users: dict[str, pb.TokenUser] = {}
         self.seen_users: dict[str, pb.SeenUser] = {}
         self.deleted_ms: dict[str, int] = {}
@@ -60,12 +62,15 @@ class SecurityState:
             self.logins.pop(name, None)
             self.seen_users.pop(name, None)
             self.previous_passwords.pop(name, None)
+            self.first_mechanisms.pop(name, None)
         self.previous_passwords.update((one.user, one) for one in change.previous_passwords)
         for user in change.put.users:
             self.users[user.name] = user
+            self.first_mechanisms.pop(user.name, None)
             # Adding SCRAM to an imported hash changes no password.
             imported = [one for one in user.credentials if one.mechanism in IMPORTED_HASHES]
             self.logins[user.name] = b"".join(one.stored_key for one in imported or user.credentials)
+        self.first_mechanisms.update((one.user, one) for one in change.first_mechanisms)
         recorded = self.token_users
         self.token_users = self._token_users_after(change)
         if change.put.acls or change.remove_acls or changes_grants(change) or recorded != self.token_users:
@@ -146,6 +151,7 @@ class SecurityState:
             secret=self.secret,
             previous_passwords=previous,
             deletions=deletions,
+            first_mechanisms=[self.first_mechanisms[name] for name in sorted(self.first_mechanisms)],
         )
 
     def restore(self, stored: ChangeSecurity) -> None:
@@ -155,6 +161,7 @@ class SecurityState:
         self.policy = Policy()
         self.secret = b""
         self.previous_passwords = {}
+        self.first_mechanisms = {}
         self.token_users = {}
         self.seen_users = {}
         self.deleted_ms = {}

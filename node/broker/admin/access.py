@@ -9,6 +9,7 @@ from quorumlog.node.broker.core.registry import AdminReply
 from quorumlog.node.metadata.changes import Decision, inconsistent
 from quorumlog.node.security.decisions import decide, rights_of
 from quorumlog.node.security.principals import TokenPrincipal
+from quorumlog.node.security.scram_changes import ScramPlan, plan_change
 from quorumlog.node.security.token_uses import decide_uses, with_new_groups
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import ClusterCommand, SecurityRequest, SecurityResponse
@@ -50,20 +51,23 @@ class AccessAdmin:
         if request.rights != rights_of(state, TokenPrincipal(request.principal, request.groups)):
             response.stale = True
             return None
-        change = decide(
-            state,
-            request.wanted,
-            certificates=request.certificates,
-            now_ms=self._context.clock.wall_ms(),
-            vhosts=self._catalogue.amqp.vhosts,
-        )
+        now_ms = self._context.clock.wall_ms()
+        # Tools send the requests for a user's two mechanisms at once, so only the leader knows what each one follows.
+        is_scram = request.HasField("scram")
+        plan = plan_change(state, request.scram, request.principal, now_ms) if is_scram else ScramPlan(request.wanted)
+        if isinstance(plan, pb.Error):
+            return plan
+        vhosts = self._catalogue.amqp.vhosts
+        change = decide(state, plan.request, certificates=request.certificates, now_ms=now_ms, vhosts=vhosts)
         if isinstance(change, pb.Error):
             return change
         if change.version == state.version:
             return None
         response.change.CopyFrom(change)
-        for name in sorted(set(request.wanted.delete_users)):
-            deleted_ms = max(self._context.clock.wall_ms(), state.deletions_ms.get(name, 0) + 1)
+        if plan.first_mechanism is not None:
+            change.first_mechanisms.append(plan.first_mechanism)
+        for name in sorted(set(plan.request.delete_users)):
+            deleted_ms = max(now_ms, state.deletions_ms.get(name, 0) + 1)
             change.deletions.add(name=name, deleted_ms=deleted_ms)
         change.secret = b"" if state.secret else request.secret
         return ClusterCommand(change_security=change)

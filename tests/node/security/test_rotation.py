@@ -16,7 +16,7 @@ from quorumlog.cli.main import main
 from quorumlog.node.security.decisions import decide
 from quorumlog.node.security.state import SecurityState
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.scram import from_salted_password
+from quorumlog.proto.scram import HASHES, from_salted_password
 from tests.harness.waiting import until
 from tests.node.listeners.kafka.wire import Wire
 from tests.node.security.callers import audited, http_status
@@ -40,15 +40,16 @@ def by_amqp(site, user, password):
     return True
 
 
-def by_scram(site, user, password):
+def by_scram(site, user, password, mechanism="SCRAM-SHA-512"):
+    name = HASHES[mechanism]
     with Wire(site.addresses[1]) as wire:
-        wire.call("SaslHandshake", 1, mechanism="SCRAM-SHA-512")
+        wire.call("SaslHandshake", 1, mechanism=mechanism)
         first = f"n={user},r=abc".encode()
         challenge = bytes(wire.call("SaslAuthenticate", 2, auth_bytes=b"n,," + first)["auth_bytes"])
         nonce, salt, iterations = (part[2:] for part in challenge.split(b","))
-        salted = hashlib.pbkdf2_hmac("sha512", password.encode(), b64decode(salt), int(iterations))
-        key, final = hmac.digest(salted, b"Client Key", "sha512"), b"c=biws,r=" + nonce
-        signature = hmac.digest(hashlib.sha512(key).digest(), b",".join((first, challenge, final)), "sha512")
+        salted = hashlib.pbkdf2_hmac(name, password.encode(), b64decode(salt), int(iterations))
+        key, final = hmac.digest(salted, b"Client Key", name), b"c=biws,r=" + nonce
+        signature = hmac.digest(hashlib.new(name, key).digest(), b",".join((first, challenge, final)), name)
         proof = b64encode(bytes(a ^ b for a, b in zip(key, signature, strict=True)))
         return not wire.call("SaslAuthenticate", 2, auth_bytes=final + b",p=" + proof)["error_code"]
 
@@ -99,16 +100,34 @@ def test_open_connections_last_as_long_as_the_previous_password(site, tmp_path, 
             until(lambda: consumer.poll() is None)
 
 
+def upsert_request(user, mechanism, password):
+    salted = hashlib.pbkdf2_hmac(HASHES[mechanism], password.encode(), b"other", 4096)
+    code = list(HASHES).index(mechanism) + 1
+    return {"name": user, "mechanism": code, "iterations": 4096, "salt": b"other", "salted_password": salted}
+
+
 @pytest.mark.slow
-def test_after_a_kafka_tool_has_changed_the_salts_a_plain_old_password_is_no_guess(site):
+def test_a_password_from_a_kafka_tool_ends_the_old_one_which_is_then_no_guess(site):
     user = site.user("all topic *")
     with site.kafka_login("admin") as wire:
-        for mechanism, name in enumerate(("sha256", "sha512"), 1):
-            salted = hashlib.pbkdf2_hmac(name, b"new", b"other", 4096)
-            new = {"mechanism": mechanism, "iterations": 4096, "salt": b"other", "salted_password": salted}
-            wire.call("AlterUserScramCredentials", 0, upsertions=[{"name": user, **new}])
+        for count, mechanism in enumerate(HASHES, 1):
+            answer = wire.call("AlterUserScramCredentials", 0, upsertions=[upsert_request(user, mechanism, "new")])
+            assert not answer["results"][0]["error_code"]
+            assert all(by_scram(site, user, "new", one) for one in list(HASHES)[:count])
+            assert not by_scram(site, user, PASSWORD)
+    assert by_amqp(site, user, "new")
     assert at_once(by_amqp, site, user, PASSWORD) == {False}
-    assert (by_amqp(site, user, "new"), by_scram(site, user, "new")) == (True, True)
+    assert by_amqp(site, user, "new")
+
+
+@pytest.mark.slow
+def test_both_mechanisms_can_be_set_by_concurrent_requests(site):
+    user = site.user()
+    with site.kafka_login("admin") as first, site.kafka_login("admin") as second:
+        for wire, mechanism in zip((first, second), HASHES, strict=True):
+            wire.send("AlterUserScramCredentials", 0, upsertions=[upsert_request(user, mechanism, "new")])
+        assert [wire.receive()["results"][0]["error_code"] for wire in (first, second)] == [0, 0]
+    assert all(by_scram(site, user, "new", mechanism) for mechanism in HASHES)
 
 
 @pytest.mark.slow

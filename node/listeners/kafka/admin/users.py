@@ -3,11 +3,12 @@
 from typing import Final
 
 from quorumlog.node.api.security import SecurityApi
-from quorumlog.node.listeners.kafka.admin.batch import ItemFailed, ask, check, result_of, run_batch
+from quorumlog.node.listeners.kafka.admin.batch import ItemFailed, ask, result_of, run_batch
 from quorumlog.node.listeners.kafka.call import Api, Call
 from quorumlog.node.listeners.kafka.codec import Message
 from quorumlog.node.listeners.kafka.errors import Code, text_of
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.internal_pb2 import ChangeScram
 from quorumlog.proto.scram import HASHES, from_salted_password
 
 _MECHANISMS: Final = dict(enumerate(HASHES, 1))
@@ -43,28 +44,19 @@ def _alter(call: Call) -> None:
 
 
 async def _alter_user(call: Call, item: Message) -> Message:
-    api = SecurityApi(call.api)
-    name = item["user"]
-    found = await ask(call, api.describe, pb.DescribeSecurityRequest(with_credentials=True))
-    check(found.error)
-    before = next((list(user.credentials) for user in found.state.users if user.name == name), [])
-    credentials = [one for one in before if one.mechanism in HASHES]  # any change ends an imported hash
-    for change in item["changes"]:
-        if (mechanism := _MECHANISMS.get(change["mechanism"])) is None:
+    change = ChangeScram(user=item["user"])
+    for one in item["changes"]:
+        if (mechanism := _MECHANISMS.get(one["mechanism"])) is None:
             raise ItemFailed(Code.UNSUPPORTED_SASL_MECHANISM, f"use {' or '.join(HASHES)}")
-        others = [one for one in credentials if one.mechanism != mechanism]
-        if "salt" in change:  # first, so that plain logins use the newest password
-            salted = bytes(change["salted_password"])
-            salt = bytes(change["salt"])
-            others.insert(0, from_salted_password(mechanism, salted, salt, max(0, change["iterations"])))
-        elif others == credentials:
-            raise ItemFailed(Code.RESOURCE_NOT_FOUND, f"the user has no {mechanism} credential")
-        credentials = others
-    request = pb.AlterSecurityRequest(delete_users=() if credentials else [name])
-    if credentials:
-        (request.update_users if before else request.create_users).add(name=name, credentials=credentials)
-    error = (await ask(call, api.alter, request)).error
-    if credentials and error.code == pb.INVALID_REQUEST:
+        if "salt" in one:
+            salted = bytes(one["salted_password"])
+            change.set.append(from_salted_password(mechanism, salted, bytes(one["salt"]), max(0, one["iterations"])))
+        else:
+            change.delete.append(mechanism)
+    error = (await ask(call, SecurityApi(call.api).alter_scram, change)).error
+    if error.code == pb.UNKNOWN_USER:
+        raise ItemFailed(Code.RESOURCE_NOT_FOUND, text_of(error))
+    if change.set and error.code == pb.INVALID_REQUEST:
         raise ItemFailed(Code.UNACCEPTABLE_CREDENTIAL, text_of(error))
     return result_of(error)
 
