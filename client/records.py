@@ -149,7 +149,7 @@ class Schedule(NamedTuple):
 
     @property
     def suspended(self) -> bool:
-        """Whether it cannot run, because its owner lacks write on the topic or a storage limit is reached."""
+        """Whether it cannot run: its owner was deleted or lacks write on the topic, or a storage limit is reached."""
         return getattr(self, "_suspended", False)
 
     @property

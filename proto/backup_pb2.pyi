@@ -465,6 +465,7 @@ class ImportSettings(_message.Message):
     SECURITY_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
     GROUP_CONFIGS_FIELD_NUMBER: _builtins.int
+    DISOWNED_FIELD_NUMBER: _builtins.int
     secret: _builtins.bytes
     """as in ChangeSecurity"""
     @_builtins.property
@@ -473,6 +474,10 @@ class ImportSettings(_message.Message):
     def security(self) -> _client_pb2.AlterSecurityRequest: ...
     @_builtins.property
     def group_configs(self) -> _containers.RepeatedCompositeFieldContainer[_internal_pb2.GroupConfigs]: ...
+    @_builtins.property
+    def disowned(self) -> _containers.RepeatedCompositeFieldContainer[_client_pb2.DeletedUser]:
+        """as in ChangeSecurity"""
+
     def __init__(
         self,
         *,
@@ -480,10 +485,11 @@ class ImportSettings(_message.Message):
         security: _client_pb2.AlterSecurityRequest | None = ...,
         secret: _builtins.bytes = ...,
         group_configs: _abc.Iterable[_internal_pb2.GroupConfigs] | None = ...,
+        disowned: _abc.Iterable[_client_pb2.DeletedUser] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["quotas", b"quotas", "security", b"security"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group_configs", b"group_configs", "quotas", b"quotas", "secret", b"secret", "security", b"security"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disowned", b"disowned", "group_configs", b"group_configs", "quotas", b"quotas", "secret", b"secret", "security", b"security"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

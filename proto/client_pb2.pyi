@@ -7055,6 +7055,7 @@ class Schedule(_message.Message):
     SUSPENDED_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
+    OWNER_SINCE_MS_FIELD_NUMBER: _builtins.int
     SKIP_IF_PENDING_FIELD_NUMBER: _builtins.int
     SKIPPED_FIELD_NUMBER: _builtins.int
     LAST_OFFSET_FIELD_NUMBER: _builtins.int
@@ -7070,11 +7071,13 @@ class Schedule(_message.Message):
     paused: _builtins.bool
     """in responses; next_run_ms is then the next run if it is resumed now"""
     suspended: _builtins.bool
-    """in listings: its owner lacks write, or its team's storage is full"""
+    """in listings: its owner is deleted or lacks write, or its team's storage is full"""
     version: _builtins.int
     """in listings: changes whenever it is put"""
     owner: _builtins.str
-    """set by the node"""
+    """set by the node; deleted:NAME in listings, once that user is deleted"""
+    owner_since_ms: _builtins.int
+    """stored by the node: when an earlier user of that name was deleted, or 0"""
     skip_if_pending: _builtins.bool
     """skip a run while the previous one is unsettled in the topic's queues"""
     skipped: _builtins.int
@@ -7093,13 +7096,14 @@ class Schedule(_message.Message):
         suspended: _builtins.bool = ...,
         version: _builtins.int = ...,
         owner: _builtins.str = ...,
+        owner_since_ms: _builtins.int = ...,
         skip_if_pending: _builtins.bool = ...,
         skipped: _builtins.int = ...,
         last_offset: _builtins.int | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_last_offset", b"_last_offset", "last_offset", b"last_offset"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_offset", b"_last_offset", "cron", b"cron", "last_offset", b"last_offset", "last_run_ms", b"last_run_ms", "name", b"name", "next_run_ms", b"next_run_ms", "owner", b"owner", "paused", b"paused", "skip_if_pending", b"skip_if_pending", "skipped", b"skipped", "suspended", b"suspended", "version", b"version", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_offset", b"_last_offset", "cron", b"cron", "last_offset", b"last_offset", "last_run_ms", b"last_run_ms", "name", b"name", "next_run_ms", b"next_run_ms", "owner", b"owner", "owner_since_ms", b"owner_since_ms", "paused", b"paused", "skip_if_pending", b"skip_if_pending", "skipped", b"skipped", "suspended", b"suspended", "version", b"version", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__last_offset: _TypeAlias = _typing.Literal["last_offset"]  # noqa: Y015
     _WhichOneofArgType__last_offset: _TypeAlias = _typing.Literal["_last_offset", b"_last_offset"]  # noqa: Y015
@@ -8932,19 +8936,23 @@ class DescribeSecurityRequest(_message.Message):
 
     WITH_CREDENTIALS_FIELD_NUMBER: _builtins.int
     SALTS_OF_FIELD_NUMBER: _builtins.int
+    ROUTES_OF_FIELD_NUMBER: _builtins.int
     with_credentials: _builtins.bool
     """with salts and keys; for administrators"""
     salts_of: _builtins.str
     """instead: only this user, with salts but no keys; for whoever may set its password"""
+    routes_of: _builtins.str
+    """instead: the routes that this user has set up"""
     def __init__(
         self,
         *,
         with_credentials: _builtins.bool = ...,
         salts_of: _builtins.str = ...,
+        routes_of: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["salts_of", b"salts_of", "with_credentials", b"with_credentials"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["routes_of", b"routes_of", "salts_of", b"salts_of", "with_credentials", b"with_credentials"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -8956,23 +8964,53 @@ class DescribeSecurityResponse(_message.Message):
 
     ERROR_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
+    ROUTES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def error(self) -> Global___Error: ...
     @_builtins.property
-    def state(self) -> Global___SecuritySettings: ...
+    def state(self) -> Global___SecuritySettings:
+        """absent in the answer to routes_of, which nodes of 0.8 ignore"""
+
+    @_builtins.property
+    def routes(self) -> _containers.RepeatedCompositeFieldContainer[Global___UserRoute]: ...
     def __init__(
         self,
         *,
         error: Global___Error | None = ...,
         state: Global___SecuritySettings | None = ...,
+        routes: _abc.Iterable[Global___UserRoute] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "state", b"state"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "routes", b"routes", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DescribeSecurityResponse: _TypeAlias = DescribeSecurityResponse  # noqa: Y015
+
+@_typing.final
+class UserRoute(_message.Message):
+    """A route, and what the deletion of the user who has set it up would do to it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STOPS_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    stops: _builtins.bool
+    text: _builtins.str
+    def __init__(
+        self,
+        *,
+        stops: _builtins.bool = ...,
+        text: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["stops", b"stops", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UserRoute: _TypeAlias = UserRoute  # noqa: Y015
 
 @_typing.final
 class AlterSecurityRequest(_message.Message):

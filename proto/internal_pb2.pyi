@@ -407,6 +407,7 @@ class ChangeSecurity(_message.Message):
     REMOVE_GRANTS_FIELD_NUMBER: _builtins.int
     DELETIONS_FIELD_NUMBER: _builtins.int
     FIRST_MECHANISMS_FIELD_NUMBER: _builtins.int
+    DISOWNED_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """the new version; the change applies only to the one before"""
     secret: _builtins.bytes
@@ -433,6 +434,10 @@ class ChangeSecurity(_message.Message):
     def first_mechanisms(self) -> _containers.RepeatedCompositeFieldContainer[Global___FirstMechanism]:
         """from feature level 15"""
 
+    @_builtins.property
+    def disowned(self) -> _containers.RepeatedCompositeFieldContainer[_client_pb2.DeletedUser]:
+        """from feature level 15: users who lose their routes and timers"""
+
     def __init__(
         self,
         *,
@@ -445,10 +450,11 @@ class ChangeSecurity(_message.Message):
         remove_grants: _client_pb2.Grants | None = ...,
         deletions: _abc.Iterable[_client_pb2.DeletedUser] | None = ...,
         first_mechanisms: _abc.Iterable[Global___FirstMechanism] | None = ...,
+        disowned: _abc.Iterable[_client_pb2.DeletedUser] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["put", b"put", "remove_grants", b"remove_grants"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deletions", b"deletions", "first_mechanisms", b"first_mechanisms", "previous_passwords", b"previous_passwords", "put", b"put", "remove_acls", b"remove_acls", "remove_grants", b"remove_grants", "remove_users", b"remove_users", "secret", b"secret", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deletions", b"deletions", "disowned", b"disowned", "first_mechanisms", b"first_mechanisms", "previous_passwords", b"previous_passwords", "put", b"put", "remove_acls", b"remove_acls", "remove_grants", b"remove_grants", "remove_users", b"remove_users", "secret", b"secret", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -5208,15 +5214,19 @@ class RecordOwner(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     OWNER_FIELD_NUMBER: _builtins.int
+    OWNER_SINCE_MS_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
+    owner_since_ms: _builtins.int
+    """as in Schedule"""
     def __init__(
         self,
         *,
         owner: _builtins.str = ...,
+        owner_since_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["owner", b"owner"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["owner", b"owner", "owner_since_ms", b"owner_since_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -5285,11 +5295,14 @@ class HalfMessageState(_message.Message):
     PREPARED_MS_FIELD_NUMBER: _builtins.int
     CHECK_AFTER_MS_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
+    OWNER_SINCE_MS_FIELD_NUMBER: _builtins.int
     checker: _builtins.str
     prepared_ms: _builtins.int
     check_after_ms: _builtins.int
     owner: _builtins.str
     """level 9; empty: any writer of the topic"""
+    owner_since_ms: _builtins.int
+    """as in Schedule"""
     def __init__(
         self,
         *,
@@ -5297,10 +5310,11 @@ class HalfMessageState(_message.Message):
         prepared_ms: _builtins.int = ...,
         check_after_ms: _builtins.int = ...,
         owner: _builtins.str = ...,
+        owner_since_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_after_ms", b"check_after_ms", "checker", b"checker", "owner", b"owner", "prepared_ms", b"prepared_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_after_ms", b"check_after_ms", "checker", b"checker", "owner", b"owner", "owner_since_ms", b"owner_since_ms", "prepared_ms", b"prepared_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

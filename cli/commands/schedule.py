@@ -230,4 +230,4 @@ def _print(schedules: Sequence[Schedule], owners: Mapping[str | None, str | None
         ("name", "topic", "cron", "zone", "next run", "last run", "skipped", *(["owner"] if owners else [])), rows
     )
     if any(one.suspended for one in schedules):
-        note("warning: a schedule is suspended while its owner lacks write on the topic, or a storage limit is reached")
+        note("warning: a schedule is suspended if its owner is deleted or lacks write, or a storage limit is reached")

@@ -65,7 +65,7 @@ def user(parser: argparse.ArgumentParser) -> None:
     create = add("create", "create a user for all protocols", _create)
     add("list", "list the users", _list_users)
     password = add("password", "change a password, and end the logins with the old one", _set_password)
-    delete = add("delete", "delete a user with its ACLs, tags and permissions, and end its logins", _delete)
+    delete = add("delete", "delete a user with its ACLs and grants, and stop what runs as that user", _delete)
     for one in create, password, delete:
         one.add_argument("name", help="name of the user")
     _add_new_password(create)
@@ -143,15 +143,19 @@ def _set_password(client: Client, arguments: argparse.Namespace) -> None:
 
 def _delete(client: Client, arguments: argparse.Namespace) -> None:
     name = arguments.name
-    found = perform(client, arguments, delete_user, name, if_exists=arguments.if_exists).value
+    result = perform(client, arguments, delete_user, name, if_exists=arguments.if_exists)
+    found = result.value
+    effects = {"running": [one._asdict() for one in found.running], "unknown": list(result.unknown)}
     if not arguments.dry_run:
         text = f"deleted user {name}" if found.existed else f"user {name} does not exist; any ACLs of that name stay"
-        _report(arguments, text, deleted=name, existed=found.existed)
+        _report(arguments, text, deleted=name, existed=found.existed, **effects)
     elif found.rules is None:
-        report_dry_run(arguments, f"change nothing: user {name} does not exist", deleted=name, existed=False)
+        report_dry_run(arguments, f"change nothing: user {name} does not exist", deleted=name, existed=False, **effects)
     else:
         text = f"delete user {name} with {_counted_rules(found.rules)}"
-        report_dry_run(arguments, text, deleted=name, existed=True, **asdict(found.rules))
+        report_dry_run(arguments, text, deleted=name, existed=True, **asdict(found.rules), **effects)
+    for one in found.running if arguments.output != "json" else ():
+        print(printable(f"  {one.text}"))
 
 
 def _counted_rules(rules: Rules) -> str:

@@ -12,7 +12,7 @@ from quorumlog.console.arguments import Arguments, Json
 from quorumlog.console.auth.rights import DESCRIBE_CLUSTER
 from quorumlog.console.errors import invalid
 from quorumlog.console.handlers.editing import Edit
-from quorumlog.console.handlers.operating import guard_of, warnings_json
+from quorumlog.console.handlers.operating import guard_of, unknown_json, warnings_json
 from quorumlog.proto.quotas import DEFAULT_LIMITS, RATES, TEAM_LIMITS
 from quorumlog.tools.notation.amounts import parse_amount
 from quorumlog.tools.operations import quotas as quota_operations
@@ -52,11 +52,14 @@ async def set_password(account: Account, arguments: Arguments, name: str) -> Jso
 
 
 async def delete_user(account: Account, arguments: Arguments, name: str) -> Json:
-    """Delete a user with its ACLs."""
+    """Delete a user with its ACLs, and stop what runs as that user."""
     result = await security.delete_user(account.client, guard_of(arguments), name)
+    running = result.value.running
+    shown = {"running": [one._asdict() for one in running], "unknown": unknown_json(result.unknown)}
+    effects = [one.text for one in running] + [f"cannot tell {one['what']}: {one['reason']}" for one in result.unknown]
     if result.value.rules is not None:
-        return {"deleted": False, "dry_run": True, **asdict(result.value.rules)}
-    return {"deleted": True} | warnings_json(result)
+        return {"deleted": False, "dry_run": True, **asdict(result.value.rules), **shown, "effects": effects}
+    return {"deleted": True, **shown} | warnings_json(result)
 
 
 async def acls(account: Account, arguments: Arguments) -> Json:

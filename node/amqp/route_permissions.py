@@ -2,8 +2,10 @@
 declared them).
 """
 
-from collections.abc import Container, Iterator
-from typing import Final, NamedTuple
+from collections.abc import Callable, Container, Iterator
+from copy import copy
+from functools import partial
+from typing import Final, NamedTuple, override
 
 from quorumlog.common.acls import amqp_resource
 from quorumlog.common.amqp.bindings import Binding
@@ -13,6 +15,7 @@ from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST, SERVER_NAMED, T
 from quorumlog.node.metadata.permissions import (
     Need,
     dead_letter_refusal,
+    is_gone,
     permits,
     queue_names,
     redriven_to,
@@ -30,18 +33,26 @@ Source = pb.AmqpQueue | pb.AmqpExchange
 ROUTE_KINDS: Final = ("binding", "alternate", "dead_letter_exchange", "dead_letter_queue")
 
 
-class SuspendedRoute(NamedTuple):
-    """A route that carries nothing, because its maker lacks a permission."""
+class StoredRoute(NamedTuple):
+    """A route, by the names that users know."""
 
     kind: str
     source: str
     destination: str
     maker: str
-    why: pb.Error
+    refusal_as: Callable[[str], pb.Error | None]
+    """Why it would carry nothing with that maker; None if it would work."""
 
     @property
     def name(self) -> str:
         return f"the route from {self.source} to {self.destination!r} ({self.kind.replace('_', ' ')})"
+
+
+class SuspendedRoute(NamedTuple):
+    """A route that carries nothing, because its maker lacks a permission or was deleted."""
+
+    route: StoredRoute
+    why: pb.Error
 
 
 def is_private(queue: pb.AmqpQueue) -> bool:
@@ -75,6 +86,12 @@ def _made_by(policy: pb.AmqpPolicy, source: Source) -> Source:
     return source
 
 
+def _with_maker[T: (pb.Queue, Source)](definition: T, maker: str) -> T:
+    changed = copy(definition)
+    changed.maker = maker
+    return changed
+
+
 def _read_need(source: Source) -> Need:
     is_queue = isinstance(source, pb.AmqpQueue)
     return Need("read", "topic" if is_queue else "exchange", amqp_resource(source.vhost, source.name), amqp=is_queue)
@@ -99,18 +116,22 @@ class RoutePermissions:
 
     def binding_is_active(self, binding: Binding) -> bool:
         """False while its maker could not make it again."""
-        catalogue = self._catalogue
         self._drop_stale()
         if (active := self._bindings.get(binding)) is None:
-            maker = catalogue.amqp.maker_of(binding)
-            needs = self._binding_needs(binding)
-            queue = None if binding.to_exchange else catalogue.amqp.queues.get((binding.vhost, binding.destination))
-            if queue is not None and queue.connection_id:  # nobody else can take it over
-                active = not maker or permits(catalogue, maker, *needs)
-            else:
-                active = not maker or route_is_permitted(catalogue, maker, needs, needs)
+            active = self._binding_works(binding, self._catalogue.amqp.maker_of(binding))
             self._bindings[binding] = active
         return active
+
+    def _binding_works(self, binding: Binding, maker: str) -> bool:
+        needs = self._binding_needs(binding)
+        queues = self._catalogue.amqp.queues
+        queue = None if binding.to_exchange else queues.get((binding.vhost, binding.destination))
+        if queue is not None and queue.connection_id:  # nobody else can take it over
+            return not maker or permits(self._catalogue, maker, *needs)
+        return not maker or self._carries(maker, needs, needs)
+
+    def _carries(self, maker: str, needs: list[Need], ends: list[Need]) -> bool:
+        return route_is_permitted(self._catalogue, maker, needs, ends)
 
     def inherited_bindings(self, makers: Container[str]) -> Iterator[Binding]:
         """The bindings of these users that are active only through the permissions of a queue's or exchange's owner."""
@@ -139,6 +160,9 @@ class RoutePermissions:
 
     def dead_letter_sources(self, queue: pb.AmqpQueue) -> tuple[Source, ...]:
         """The queue, once for each user who set a part of its dead-letter route: its own maker, or its policy's."""
+        current = self._catalogue.amqp.queues.get((queue.vhost, queue.name))
+        if current is not None and current.queue_id == queue.queue_id:
+            queue = current  # a dispatcher keeps its definition when the maker is deleted
         if (policy := self._catalogue.amqp.policies_of(queue.vhost).get(queue.policy)) is None:
             return (queue,)
         by_policy = _made_by(policy, pb.AmqpQueue(vhost=queue.vhost, name=queue.name))
@@ -191,56 +215,76 @@ class RoutePermissions:
             return permits(self._catalogue, source.maker, *needs) or (
                 not source.maker and source.vhost != DEFAULT_VHOST
             )
-        return route_is_permitted(self._catalogue, source.maker, [read, *needs], [read])
+        return self._carries(source.maker, [read, *needs], [read])
 
     def suspended(self) -> list[SuspendedRoute]:
-        """The suspended routes, among those with a fixed destination."""
+        """The suspended routes. One without a fixed destination counts only if it can reach none."""
         self._drop_stale()
         if self._suspended is None:
-            enabled = self._catalogue.security.enabled
-            self._suspended = [*self._suspended_of_exchanges(), *self._suspended_of_queues()] if enabled else []
+            routes = self.stored() if self._catalogue.security.enabled else ()
+            refusals = ((route, route.refusal_as(route.maker)) for route in routes)
+            self._suspended = [SuspendedRoute(route, why) for route, why in refusals if why is not None]
         return self._suspended
 
-    def _suspended_of_exchanges(self) -> Iterator[SuspendedRoute]:
-        catalogue = self._catalogue
-        for key, exchange in catalogue.amqp.exchanges.items():
-            for binding in exchange.bindings.all:
-                if (maker := catalogue.amqp.maker_of(binding)) and not self.binding_is_active(binding):
-                    why = refusal(catalogue, maker, self._binding_needs(binding))
-                    yield SuspendedRoute(
-                        "binding", f"exchange {amqp_resource(*key)!r}", binding.destination, maker, why
-                    )
-            if (definition := exchange.definition).HasField("alternate"):
-                yield from self._if_suspended("alternate", self.alternate_source(definition), definition.alternate)
+    def stored(self) -> Iterator[StoredRoute]:
+        """All routes, except the bindings that have no maker."""
+        yield from self._of_exchanges()
+        yield from self._of_queues()
 
-    def _suspended_of_queues(self) -> Iterator[SuspendedRoute]:
+    def _of_exchanges(self) -> Iterator[StoredRoute]:
+        topology = self._catalogue.amqp
+        for key, exchange in topology.exchanges.items():
+            for binding in exchange.bindings.all:
+                if maker := topology.maker_of(binding):
+                    source = f"exchange {amqp_resource(*key)!r}"
+                    refusal_as = partial(self._binding_refusal, binding)
+                    yield StoredRoute("binding", source, binding.destination, maker, refusal_as)
+            if (definition := exchange.definition).HasField("alternate"):
+                yield self._to_exchange("alternate", self.alternate_source(definition), definition.alternate)
+
+    def _of_queues(self) -> Iterator[StoredRoute]:
         catalogue = self._catalogue
         for declared in catalogue.amqp.queues.values():
             arguments = decode_table(declared.arguments) if b"x-dead-letter-exchange" in declared.arguments else {}
             if isinstance(exchange := arguments.get("x-dead-letter-exchange"), str):
                 key = arguments.get("x-dead-letter-routing-key")
                 for source in self.dead_letter_sources(declared):
-                    yield from self._if_suspended("dead_letter_exchange", source, exchange, key)
+                    yield self._to_exchange("dead_letter_exchange", source, exchange, key)
         for name, queue in catalogue.queues.items():
-            if queue.policy.dead_letters and (why := dead_letter_refusal(catalogue, queue)) is not None:
-                yield SuspendedRoute(
-                    "dead_letter_queue", f"queue {name!r}", queue.policy.dead_letters, queue.maker, why
-                )
+            if dead := queue.policy.dead_letters:
+                refusal_as = partial(self._letter_refusal, queue)
+                yield StoredRoute("dead_letter_queue", f"queue {name!r}", dead, queue.maker, refusal_as)
 
-    def _if_suspended(self, kind: str, source: Source, exchange: str, key: object = None) -> Iterator[SuspendedRoute]:
+    def _to_exchange(self, kind: str, source: Source, exchange: str, key: object = None) -> StoredRoute:
+        read = _read_need(source)
         destination = exchange
         needs = self._write_exchange(source.vhost, exchange)
-        if isinstance(key, str) and routes_by_name(source.vhost, exchange):
+        is_fixed = not routes_by_name(source.vhost, exchange)
+        if isinstance(key, str) and not is_fixed:
+            is_fixed = True
             destination = key
             needs = [topic_need(self._catalogue, "write", key)] if exchange else self._write_queue(source.vhost, key)
-        if not (is_permanent(source) or self._permitted(source, needs)):
-            why = refusal(self._catalogue, source.maker, [read := _read_need(source), *needs])
-            named = f"{'queue' if read.amqp else 'exchange'} {read.name!r}"
-            yield SuspendedRoute(kind, named, destination, source.maker, why)
+
+        def refusal_as(maker: str) -> pb.Error | None:
+            made = _with_maker(source, maker)
+            if not maker or (is_fixed and is_permanent(made)) or self._permitted(made, needs):
+                return None
+            return refusal(self._catalogue, maker, [read, *needs])
+
+        named = f"{'queue' if read.amqp else 'exchange'} {read.name!r}"
+        return StoredRoute(kind, named, destination, source.maker, refusal_as)
+
+    def _binding_refusal(self, binding: Binding, maker: str) -> pb.Error | None:
+        is_own = maker == self._catalogue.amqp.maker_of(binding)
+        works = self.binding_is_active(binding) if is_own else self._binding_works(binding, maker)
+        return None if works else refusal(self._catalogue, maker, self._binding_needs(binding))
+
+    def _letter_refusal(self, queue: pb.Queue, maker: str) -> pb.Error | None:
+        return dead_letter_refusal(self._catalogue, _with_maker(queue, maker))
 
     def findings(self) -> Iterator[pb.Finding]:
         """Findings about suspended routes."""
-        for kind, source, destination, maker, why in self.suspended():
+        for (kind, source, destination, maker, _), why in self.suspended():
             if kind == "binding":
                 code = "BINDING_SUSPENDED"
                 what = kind
@@ -252,3 +296,11 @@ class RoutePermissions:
             reason = self._catalogue.security.with_display_name(why.message, maker)
             message = f"its {what} to {destination!r} is suspended: {reason}"
             yield finding(pb.WARNING, code, source, message, f"{fix}; or {why.hint}")
+
+
+class WithoutDeletions(RoutePermissions):
+    """Lets the routes of deleted users work, to tell what only a deletion keeps from its destination."""
+
+    @override
+    def _carries(self, maker: str, needs: list[Need], ends: list[Need]) -> bool:
+        return is_gone(self._catalogue, maker) or super()._carries(maker, needs, ends)

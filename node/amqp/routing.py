@@ -2,13 +2,14 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from functools import cached_property
 from hashlib import sha256
 from typing import Any, Final
 
 from quorumlog.common.amqp.arguments import DELAYED, DELAYED_PREFIX, HASH
 from quorumlog.common.amqp.bindings import Binding, choose_by_hash
 from quorumlog.node.amqp.message import AmqpMessage
-from quorumlog.node.amqp.route_permissions import RoutePermissions, Source, is_permanent
+from quorumlog.node.amqp.route_permissions import RoutePermissions, Source, WithoutDeletions, is_permanent
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST, TOPICS_EXCHANGE, Exchange
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.proto import client_pb2 as pb
@@ -77,11 +78,16 @@ def native_definition(queue: pb.Queue) -> pb.AmqpQueue:
 class Routes:
     """Reads this node's catalogue."""
 
-    def __init__(self, catalogue: CatalogueState) -> None:
+    def __init__(self, catalogue: CatalogueState, permissions: RoutePermissions | None = None) -> None:
         self._catalogue = catalogue
-        self.permissions = RoutePermissions(catalogue)
+        self.permissions = permissions or RoutePermissions(catalogue)
         self._queues: dict[tuple[str, str], Queue] = {}
         self._versions = 0, 0
+
+    @cached_property
+    def without_deletions(self) -> Routes:
+        """Where messages would go if no user had been deleted. An accepted message waits if only that stops it."""
+        return Routes(self._catalogue, WithoutDeletions(self._catalogue))
 
     def queue(self, vhost: str, name: str) -> Queue | None:
         """The queue of that name."""

@@ -8,6 +8,7 @@ from typing import Final
 
 from quorumlog.common.acls import WILDCARD, AmqpResource, acl_from_wire
 from quorumlog.common.amqp.grants import as_dict, by_key
+from quorumlog.node.amqp.leavers_routes import routes_after
 from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import RECOVERY_LOGIN, RequestContext, RequestRejected
 from quorumlog.node.api.revocations import first_warnings, revocation_warnings
@@ -27,6 +28,7 @@ from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ChangeScram, ChangeSecurity, SecurityRequest
 
 QUESTIONS_MAX: Final = 64
+ROUTES_SHOWN_MAX: Final = 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +78,7 @@ class SecurityApi:
     def describe(
         self, context: RequestContext, request: pb.DescribeSecurityRequest, reply: Reply[pb.DescribeSecurityResponse]
     ) -> None:
-        """All users and ACLs, or the salts of one user."""
+        """All users and ACLs, or the salts or routes of one user."""
 
         async def answer_salts(broker: Broker) -> pb.DescribeSecurityResponse:
             access = self.api.access
@@ -86,6 +88,8 @@ class SecurityApi:
             return pb.DescribeSecurityResponse(state=salts_of(broker.catalogue.security, request.salts_of))
 
         async def answer(broker: Broker) -> pb.DescribeSecurityResponse:
+            if request.routes_of:
+                return _routes_of(broker, request.routes_of)
             if request.with_credentials:
                 self.api.access.check(context, "export_credentials")
             settings = broker.catalogue.security.settings()
@@ -150,7 +154,7 @@ class SecurityApi:
             certificates=certificates,
             secret=b"" if state.secret else secrets.token_bytes(32),
         )
-        leavers = LeaverWarnings(broker, wanted)
+        leavers = LeaverWarnings(broker, wanted, expected)
         before = state.policy
         version = state.version
         response = await broker.parts.access.alter_security(authorized)
@@ -183,3 +187,12 @@ class SecurityApi:
         }
         changed = {key: value for key, value in details.items() if value}
         self.api.access.audit.record(context, event, enabled=change.put.enabled, **changed)
+
+
+def _routes_of(broker: Broker, user: str) -> pb.DescribeSecurityResponse:
+    """Raises Refused if the user cannot be deleted."""
+    deletion = pb.AlterSecurityRequest(delete_users=[user])
+    change = decide(broker.catalogue.security, deletion, certificates=broker.config.takes_client_certificates)
+    if isinstance(change, pb.Error):
+        raise Refused(change)
+    return pb.DescribeSecurityResponse(routes=routes_after(broker.catalogue, [user], change)[:ROUTES_SHOWN_MAX])

@@ -5,6 +5,8 @@ from quorumlog.node.amqp import streams
 from quorumlog.node.amqp.errors import AmqpError
 from quorumlog.node.amqp.policies import put_queue, queue_under
 from quorumlog.node.metadata.changes import Decision
+from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.metadata.permissions import is_known
 from quorumlog.node.metadata.queues import PlaceTopic, create_queue, with_defaults
 from quorumlog.node.metadata.share_groups import check_configs
 from quorumlog.node.metadata.state import CatalogueState
@@ -59,7 +61,13 @@ def _finish(
         change := security.decide(catalogue.security, settings.security, certificates=certificates), pb.Error
     ):
         return change
-    if change.version != catalogue.security.version:
+    if catalogue.feature_level >= FeatureLevel.DISOWNING:  # until 0.10
+        # A name that this cluster knows stands for its own user, whose timers must go on.
+        known_ms = catalogue.security.disowned_ms
+        newer = (one for one in settings.disowned if one.deleted_ms > known_ms.get(one.name, 0))
+        change.disowned.extend(one for one in newer if not is_known(catalogue, one.name))
+    if change.version != catalogue.security.version or change.disowned:
+        change.version = catalogue.security.version + 1
         change.secret = settings.secret
         finish.security.CopyFrom(change)
     return catalogue.quotas.check(settings.quotas) or ClusterCommand(finish_restore=finish)

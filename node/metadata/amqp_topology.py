@@ -3,7 +3,7 @@
 The topology has its own version, so that short-lived queues and bindings do not invalidate pending topic changes.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from quorumlog.common.amqp.arguments import DELAYED, DELAYED_PREFIX
@@ -106,6 +106,10 @@ class Topology:
     def maker_of(self, binding: Binding) -> str:
         """The user recorded as the binding's creator, or "". The binding stops routing if that user loses access."""
         return self._bound_to.get(_destination(binding), {}).get(binding, "")
+
+    def binding_makers(self) -> Iterator[tuple[Binding, str]]:
+        """Each binding, with its `maker_of`."""
+        return (one for some in self._bound_to.values() for one in some.items())
 
     def sources_of(self, vhost: str, queue: str) -> list[str]:
         """The exchanges that a queue is bound to."""

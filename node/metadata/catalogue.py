@@ -16,6 +16,7 @@ from quorumlog.node.metadata import membership
 from quorumlog.node.metadata.amqp_topology import Topology
 from quorumlog.node.metadata.assignment_index import AssignmentIndex
 from quorumlog.node.metadata.changes import CatalogueChange, Result, inconsistent, moved_on
+from quorumlog.node.metadata.disowning import disown_routes
 from quorumlog.node.metadata.features import NEWEST, FeatureLevel, loaded_level, stored_level
 from quorumlog.node.metadata.mirrors import update_mirror, with_own_configs
 from quorumlog.node.metadata.quotas import QuotaTable
@@ -74,7 +75,7 @@ class Catalogue(CatalogueState):
             "raise_feature_level": lambda _, command: self._raise_feature_level(command.raise_feature_level),
             "change_queues": lambda index, command: self._change_queues(index, command.change_queues),
             "change_amqp": lambda index, command: self._change_amqp(index, command.change_amqp),
-            "change_security": lambda _, command: self._change_security(command.change_security),
+            "change_security": lambda _, command: self._change_users(command.change_security),
             "record_logins": lambda _, command: self._record_logins(command.record_logins),
             "skip_ids": lambda _, command: self._skip_ids(command.skip_ids),
         }
@@ -269,6 +270,12 @@ class Catalogue(CatalogueState):
     def _record_logins(self, command: pb.SecuritySettings) -> Result:
         self.security.record_logins(command)
         return CatalogueChange()
+
+    def _change_users(self, command: internal_pb2.ChangeSecurity) -> Result:
+        """A restore does not come here: the routes of its deleted users are renamed already."""
+        if isinstance(result := self._change_security(command), pb.Error) or not command.disowned:
+            return result
+        return CatalogueChange(queues=disown_routes(self, {one.name for one in command.disowned}))
 
     def _change_security(self, command: internal_pb2.ChangeSecurity) -> Result:
         if command.version != self.security.version + 1:

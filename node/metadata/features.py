@@ -41,6 +41,8 @@ class FeatureLevel(IntEnum):
     """Soft holds give way to a filling disk, unused groups make room, and a group records a takeover of its commits."""
     SCRAM_PAIRS = 15
     """The leader decides a change of single SCRAM mechanisms, and records a first one that a second may follow."""
+    DISOWNING = 15
+    """The routes and timers of a deleted user are told from those of a later user of that name."""
 
 
 NEWEST: Final = max(FeatureLevel)

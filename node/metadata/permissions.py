@@ -20,7 +20,9 @@ from quorumlog.common.acls import (
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.security.grants import USE, acl_operation, needed_match
+from quorumlog.node.security.principals import deleted_user
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.errors import make_error
 from quorumlog.proto.names import DEAD_SUFFIX
 from quorumlog.proto.queue_headers import DEAD_QUEUE
 
@@ -84,20 +86,27 @@ def is_known(catalogue: CatalogueState, principal: str) -> bool:
     return principal in security.users or principal in security.token_users or security.policy.mentions(principal)
 
 
+def is_gone(catalogue: CatalogueState, maker: str) -> bool:
+    """Whether a route's maker was deleted. So is a certificate that nothing names any more."""
+    return bool(maker) and (bool(deleted_user(maker)) or not is_known(catalogue, maker))
+
+
 def route_is_permitted(catalogue: CatalogueState, maker: str, needs: Sequence[Need], ends: Sequence[Need]) -> bool:
     """Whether a stored route may carry messages. `ends` name the queues or exchanges that it belongs to.
 
     A route uses its maker's current permissions. Replacing a user must not lose messages, so if the maker is unknown or
-    has lost all access to `ends`, the permissions of the owners of `ends` apply instead.
+    has lost all access to `ends`, the permissions of the owners of `ends` apply instead. Without owners, only a route
+    that never had a maker goes on.
     """
     if permits(catalogue, maker, *needs):
         return True
     policy = catalogue.security.policy
-    known = is_known(catalogue, maker)
-    if known and any(policy.allows(maker, USE, end.resource_type, end.name, end.amqp) for end in ends):
+    if is_known(catalogue, maker) and any(
+        policy.allows(maker, USE, end.resource_type, end.name, end.amqp) for end in ends
+    ):
         return False
     owners = [owner for end in ends for owner in policy.owners(end.resource_type, end.name, end.amqp)]
-    return any(permits(catalogue, owner, *needs) for owner in owners) if owners else not known
+    return any(permits(catalogue, owner, *needs) for owner in owners) if owners else not maker
 
 
 def dead_letter_refusal(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | None:
@@ -185,6 +194,8 @@ def redriven_to(catalogue: CatalogueState, header: pb.Header, topic_ids: Contain
 
 def refusal(catalogue: CatalogueState, principal: str, needs: Sequence[Need]) -> pb.Error:
     """The error for a principal that lacks some of `needs`. Its hint says how to grant the missing ones."""
+    if user := deleted_user(principal):
+        return _deleted(user, needs)
     policy = catalogue.security.policy
     missing = [need for need in dict.fromkeys(needs) if not policy.allows(principal, *need)] or needs
     denies = sorted({acl for need in missing for acl in policy.denies(principal, *need)})
@@ -200,6 +211,13 @@ def refusal(catalogue: CatalogueState, principal: str, needs: Sequence[Need]) ->
         error.hint = hint
         error.denial.ClearField("add")
     return error
+
+
+def _deleted(user: str, needs: Sequence[Need]) -> pb.Error:
+    """Nothing can be granted to a deleted user, so the hint says what another one needs to inherit its route."""
+    listed = ", ".join(f"{acl_operation(one.operation)} on {one.name!r}" for one in dict.fromkeys(needs))
+    hint = f"give a user who is no administrator {listed}, and both create and read on the route's queue or exchange"
+    return make_error(pb.NOT_AUTHORIZED, f"user {user!r} was deleted", hint=hint)
 
 
 def _pattern_hint(catalogue: CatalogueState, principal: str, need: Need) -> str:

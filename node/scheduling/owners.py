@@ -1,14 +1,19 @@
 """Who may handle a delayed, scheduled or half message.
 
 The owner is the principal that stored it. An empty owner leaves it to all writers, and an empty caller is not checked.
+A timer also stores the last deletion of a user of its owner's name. So a later deletion shows that its owner is gone,
+even if there is such a user again.
 """
 
 from dataclasses import dataclass
 
-from quorumlog.node.metadata.permissions import is_known, permits, refusal, topic_need
+from quorumlog.node.metadata.permissions import permits, refusal, topic_need
 from quorumlog.node.metadata.state import CatalogueState
+from quorumlog.node.security.principals import as_deleted, deleted_user
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.internal_pb2 import RecordOwner, StoreTimers
+from quorumlog.proto.internal_pb2 import HalfMessageState, RecordOwner, StoreTimers
+
+type Owned = pb.Schedule | HalfMessageState | RecordOwner
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,22 +55,30 @@ def may_write(catalogue: CatalogueState, topic: str, owner: str) -> bool:
     return bool(owner) and permits(catalogue, owner, topic_need(catalogue, "write", topic))
 
 
-def is_paused(catalogue: CatalogueState, topic: str, schedule: pb.Schedule) -> bool:
-    """Revoking write pauses a user's schedules. Deleting the user does not."""
-    return is_known(catalogue, schedule.owner) and not may_write(catalogue, topic, schedule.owner)
+def owner_of(catalogue: CatalogueState, timer: Owned) -> str:
+    """The present name of its owner; see `as_deleted`."""
+    was_deleted = catalogue.security.disowned_ms.get(timer.owner, 0) > timer.owner_since_ms
+    return as_deleted(timer.owner) if was_deleted else timer.owner
 
 
-def set_owner(store: StoreTimers, owner: str) -> None:
+def is_suspended(catalogue: CatalogueState, topic: str, schedule: pb.Schedule) -> bool:
+    """Whether its owner may not write, or was deleted. That counts also while permissions are off."""
+    owner = owner_of(catalogue, schedule)
+    return bool(deleted_user(owner)) or (bool(owner) and not may_write(catalogue, topic, owner))
+
+
+def set_owner(catalogue: CatalogueState, store: StoreTimers, owner: str) -> None:
     """Delayed messages can be millions, so their owner stays in the log, with the record."""
-    for half in store.halves.values():
-        half.owner = owner
-    for schedule in store.schedules.values():
-        schedule.owner = owner
-    if owner and not (store.halves or store.schedules):
-        suffix = RecordOwner(owner=owner).SerializeToString()
+    since_ms = catalogue.security.disowned_ms.get(owner, 0)
+    owned: list[Owned] = [*store.halves.values(), *store.schedules.values()]
+    for timer in owned:
+        timer.owner = owner
+        timer.owner_since_ms = since_ms
+    if owner and not owned:
+        suffix = RecordOwner(owner=owner, owner_since_ms=since_ms).SerializeToString()
         store.records[:] = [record + suffix for record in store.records]
 
 
-def owner_of_record(record: bytes) -> str:
+def owner_of_record(catalogue: CatalogueState, record: bytes) -> str:
     """The owner of a delayed message."""
-    return RecordOwner.FromString(record).owner
+    return owner_of(catalogue, RecordOwner.FromString(record))

@@ -17,7 +17,7 @@ from quorumlog.common.acls import (
 from quorumlog.common.amqp.grants import DEFAULT_EXCHANGE
 from quorumlog.common.oidc.names import group_principal
 from quorumlog.node.security.grants import Grants, acl_operation
-from quorumlog.node.security.principals import DevicePrincipal, TokenPrincipal
+from quorumlog.node.security.principals import DevicePrincipal, TokenPrincipal, deleted_user
 from quorumlog.node.tls.names import NODE_SUBJECT
 
 DECISIONS_MAX: Final = 32_768
@@ -70,6 +70,8 @@ class Policy:
 
     def names_and_wildcard(self, principal: str) -> list[str]:
         """All names under which an ACL applies to the principal."""
+        if deleted_user(principal):
+            return []
         if isinstance(principal, DevicePrincipal):  # its CA has signed every device that the maker ever sold
             return [principal, device_prefix(principal) + WILDCARD]
         if not principal or principal.startswith(

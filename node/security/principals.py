@@ -1,4 +1,4 @@
-"""Who a verified token stands for, and for how long; and who a device is."""
+"""Who a verified token stands for, and for how long; who a device is; and the name of a deleted user."""
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -9,6 +9,18 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 
 DISPLAY_NAME_CHARACTERS_MAX: Final = 64
+_DELETED: Final = "deleted:"
+"""No user's name has a colon."""
+
+
+def as_deleted(user: str) -> str:
+    """The name that a deleted user's routes and timers have as their owner. No ACL applies to it."""
+    return _DELETED + user
+
+
+def deleted_user(principal: str) -> str:
+    """The inverse of `as_deleted`; empty for any other principal."""
+    return principal.removeprefix(_DELETED) if principal.startswith(_DELETED) else ""
 
 
 class TokenPrincipal(str):

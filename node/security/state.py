@@ -30,6 +30,10 @@ def _note_deletions(deleted_ms: dict[str, int], added: Iterable[pb.DeletedUser])
         del deleted_ms[name]
 
 
+def _listed(deleted_ms: dict[str, int]) -> list[pb.DeletedUser]:
+    return [pb.DeletedUser(name=name, deleted_ms=ms) for name, ms in sorted(deleted_ms.items())]
+
+
 class SecurityState:
     """`version` rises with every change, except those of `record_logins`."""
 
@@ -49,6 +53,8 @@ class SecurityState:
         """By token user: when it was last deleted."""
         self.deletions_ms: dict[str, int] = {}
         """By user of any kind: when it was last deleted. That tells its MQTT sessions from a later namesake's."""
+        self.disowned_ms: dict[str, int] = {}
+        """Like `deletions_ms`, for timers. Those of 0.8 record no deletion, so this has none from that time."""
         self.policy = Policy()
         self.on_change: Callable[[], None] = lambda: None
 
@@ -78,6 +84,7 @@ class SecurityState:
         self.record_logins(change.put)
         _note_deletions(self.deleted_ms, change.put.deleted_users)
         _note_deletions(self.deletions_ms, change.deletions)
+        _note_deletions(self.disowned_ms, change.disowned)
         self.on_change()
 
     def record_logins(self, put: pb.SecuritySettings) -> None:
@@ -122,6 +129,13 @@ class SecurityState:
             grants = Grants((left | by_key(change.put.grants)).values())
         return Policy(kept.union(map(acl_from_wire, change.put.acls)), groups, grants)
 
+    def after(self, change: ChangeSecurity) -> SecurityState:
+        """A copy with the change applied."""
+        changed = SecurityState()
+        changed.restore(self.stored() or ChangeSecurity())
+        changed.apply(change)
+        return changed
+
     def _token_users_after(self, change: ChangeSecurity) -> dict[str, pb.TokenUser]:
         removed = set(change.remove_users)
         kept = {name: user for name, user in self.token_users.items() if name not in removed}
@@ -135,7 +149,7 @@ class SecurityState:
             acls=map(acl_to_wire, sorted(self.policy.acls)),
             token_users=[self.token_users[name] for name in sorted(self.token_users)],
             seen_users=[self.seen_users[name] for name in sorted(self.seen_users)],
-            deleted_users=[pb.DeletedUser(name=name, deleted_ms=ms) for name, ms in sorted(self.deleted_ms.items())],
+            deleted_users=_listed(self.deleted_ms),
             grants=to_wire(self.policy.rabbitmq.by_key.values()),
         )
 
@@ -144,13 +158,13 @@ class SecurityState:
         if not (self.version or self.seen_users):
             return None
         previous = [self.previous_passwords[name] for name in sorted(self.previous_passwords)]
-        deletions = [pb.DeletedUser(name=name, deleted_ms=ms) for name, ms in sorted(self.deletions_ms.items())]
         return ChangeSecurity(
             version=self.version,
             put=self.settings(),
             secret=self.secret,
             previous_passwords=previous,
-            deletions=deletions,
+            deletions=_listed(self.deletions_ms),
+            disowned=_listed(self.disowned_ms),
             first_mechanisms=[self.first_mechanisms[name] for name in sorted(self.first_mechanisms)],
         )
 
@@ -166,4 +180,5 @@ class SecurityState:
         self.seen_users = {}
         self.deleted_ms = {}
         self.deletions_ms = {}
+        self.disowned_ms = {}
         self.apply(stored)

@@ -250,7 +250,7 @@ class Metric(Enum):
         "quorumlog.routes.suspended",
         "gauge",
         "{route}",
-        "Routes whose owner lacks a permission, reported by the metadata leader",
+        "Routes whose owner was deleted or lacks a permission, reported by the metadata leader",
         "kind",
     )
     SCHEDULES_SUSPENDED = "quorumlog.schedules.suspended", "gauge", "{schedule}", "Schedules that cannot run"

@@ -111,7 +111,7 @@ def survey_suspensions(broker: Broker, sample: Sample) -> None:
     sample.add(Metric.SCHEDULES_SUSPENDED, broker.parts.scheduling.suspended_count())
     routes = broker.parts.amqp.cluster.routes.permissions.suspended() if broker.cluster.decides else []
     for kind in ROUTE_KINDS:
-        sample.add(Metric.ROUTES_SUSPENDED, sum(one.kind == kind for one in routes), kind)
+        sample.add(Metric.ROUTES_SUSPENDED, sum(one.route.kind == kind for one in routes), kind)
 
 
 def survey_backup(broker: Broker, sample: Sample) -> None:

@@ -55,12 +55,18 @@ def test_a_schedule_is_owned_before_its_commit_and_pauses_without_write():
     for change, runs in (
         ({"remove_acls": [WRITE["bank"]]}, False),
         ({"put": {"acls": [WRITE["bank"]]}}, True),
-        ({"remove_acls": [WRITE["bank"]], "remove_users": ["bank"]}, True),
+        ({"remove_acls": [WRITE["bank"]], "remove_users": ["bank"]}, False),
+        ({"disowned": [pb.DeletedUser(name="bank", deleted_ms=1)]}, False),
+        ({"put": {"users": [pb.User(name="bank")], "acls": [WRITE["bank"]]}}, False),
     ):
         change_security(world, **change)
         before = len(visible(world))
         world.run(3)
         assert (len(visible(world)) > before) == runs
+    before = len(visible(world))
+    store(world, b"v", sender="bank", schedule=schedule)
+    world.run(3)
+    assert len(visible(world)) > before
 
 
 @pytest.mark.sweep(quick=2)

@@ -124,6 +124,7 @@ def settings(saved: ClusterSnapshot, target: ClusterSnapshot, notes: list[str]) 
             enabled=old.enabled or None,
         ),
         secret=saved.security.secret,
+        disowned=saved.security.disowned,
         group_configs=saved.group_configs,
     )
 

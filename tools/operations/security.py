@@ -14,6 +14,7 @@ from quorumlog.errors import InvalidRequest, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.tools.operations.action import Guard, Result
 from quorumlog.tools.operations.unknown_names import acl_remarks
+from quorumlog.tools.operations.user_activity import Running, running_as
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +32,8 @@ class UserDeletion:
     existed: bool
     rules: Rules | None = None
     """Those that go with the user. Only a dry run counts them."""
+    running: Sequence[Running] = ()
+    """What has acted in the user's name until now."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,14 +84,19 @@ async def create_user(
 
 
 async def delete_user(client: Client, guard: Guard, name: str, *, if_exists: bool = False) -> Result[UserDeletion]:
-    """Delete a user with its ACLs, tags and permissions."""
-    if not guard.dry_run:
-        warnings = await security.delete_user(client._cluster, name, guard.timeout, if_exists=if_exists)
-        return Result(UserDeletion(existed=warnings is not None), warnings=warnings or ())
+    """Delete a user with its ACLs, tags and permissions. The nodes stop what runs as that user."""
     state = await security.describe_security(client._cluster, guard.timeout)
     if if_exists and name not in security.deletable_names(state):
         return Result(UserDeletion(existed=False))
-    return Result(UserDeletion(existed=True, rules=Rules(**security.deleted_with(state, name))))
+    rules = Rules(**security.deleted_with(state, name))
+    found = await running_as(client, name, guard.timeout)
+    if guard.dry_run:
+        return Result(UserDeletion(existed=True, rules=rules, running=found.value), unknown=found.unknown)
+    request = pb.AlterSecurityRequest(delete_users=[name])
+    response = await security.alter_security(client._cluster, request, guard.timeout)
+    shown = {one.text for one in found.value}
+    warnings = [one for one in response.warnings if one not in shown]
+    return Result(UserDeletion(existed=True, running=found.value), warnings=warnings, unknown=found.unknown)
 
 
 async def add_acls(client: Client, guard: Guard, acls: Sequence[Acl]) -> Result[AclChange]:

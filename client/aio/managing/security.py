@@ -104,35 +104,26 @@ def _require_deletable(state: pb.SecuritySettings, name: str) -> None:
         raise from_wire(make_error(pb.UNKNOWN_USER, f"user {name!r} does not exist", hint=hint))
 
 
-async def delete_user(cluster: Cluster, name: str, timeout: Timeout, *, if_exists: bool = False) -> list[str] | None:
-    """Delete a user.
+async def routes_of(cluster: Cluster, user: str, timeout: Timeout) -> Sequence[pb.UserRoute]:
+    """The routes that a user has set up, and what its deletion would do to each."""
 
-    Returns warnings about the denies that this lifts and the routes and schedules that it resumes, or None if the user
-    is missing and `if_exists` is set.
-    """
-    state = await describe_security(cluster, timeout)
-    if if_exists and name not in deletable_names(state):
-        return None
-    _require_deletable(state, name)
-    resumed = await _resumed_schedules(cluster, name) if state.enabled else []
-    return [*(await alter_security(cluster, pb.AlterSecurityRequest(delete_users=[name]), timeout)).warnings, *resumed]
+    async def call(connection: Connection, seconds: float) -> pb.DescribeSecurityResponse:
+        return await connection.security.DescribeSecurity(pb.DescribeSecurityRequest(routes_of=user), timeout=seconds)
+
+    response = await cluster.ask_anyone(call, limit("timeout", timeout))
+    if response.HasField("state"):  # until 0.10
+        message = "a node of 0.8 does not list them, and lets a deleted user's routes and schedules go on"
+        raise from_wire(make_error(pb.UNSUPPORTED_VERSION, message, hint="upgrade the nodes, or delete those yourself"))
+    return response.routes
 
 
-async def _resumed_schedules(cluster: Cluster, owner: str) -> list[str]:
-    """Warnings about the suspended schedules that deleting `owner` resumes.
-
-    The client collects them, because no node knows all schedules. A partition that is down must not prevent the
-    deletion.
-    """
+async def _schedule_warnings(cluster: Cluster, owner: str) -> list[str]:
+    """No node knows all schedules. A partition that is down must not prevent the deletion of their owner."""
     try:
         schedules = await Schedules(cluster).list(timeout=_SCHEDULES_SECONDS)
     except QuorumlogError:
-        return [f"any suspended schedules of {owner!r} run again: see quorumlog schedule list"]
-    return [
-        f"schedule {one.name!r} of topic {one.topic!r} was suspended, and can run again: see quorumlog schedule delete"
-        for one in schedules
-        if one.owner == owner and one.suspended
-    ]
+        return [f"any schedules of {owner!r} stop: see quorumlog schedule list"]
+    return [f"schedule {one.name!r} of topic {one.topic!r} stops" for one in schedules if one.owner == owner]
 
 
 class _Calls:
@@ -198,11 +189,17 @@ class Users(_Calls):
         return [one for user in found.users if user.name == name for one in user.credentials]
 
     async def delete(self, name: str, *, if_exists: bool = False, timeout: Timeout = DEFAULT_TIMEOUT) -> None:
-        """Delete a user and its ACLs, and end its logins. With `if_exists`, a missing user is no error.
+        """Delete a user and its ACLs, and end its logins, schedules and routes. A missing user needs `if_exists`.
 
-        Logs a warning for each deny that this lifts, and each route or schedule that it starts again.
+        Logs a warning for each schedule and route of the user, and for the denies that this lifts.
         """
-        for warning in await delete_user(self._cluster, name, timeout, if_exists=if_exists) or ():
+        state = await self._describe(timeout)
+        if if_exists and name not in deletable_names(state):
+            return
+        _require_deletable(state, name)
+        warnings = await _schedule_warnings(self._cluster, name)
+        await self._alter(pb.AlterSecurityRequest(delete_users=[name]), timeout)
+        for warning in warnings:
             _log.warning("%s", warning)
 
 

@@ -1,4 +1,4 @@
-"""Warns an administrator whose ACL names nobody, or whose deletion of a user gives access back."""
+"""Warns an administrator whose ACL names nobody, and says what the deletion of a user does."""
 
 import shlex
 from collections.abc import Iterable, Iterator
@@ -7,6 +7,7 @@ from operator import attrgetter
 
 from quorumlog.common.acls import Acl, acl_command, acl_from_wire, amqp_resource
 from quorumlog.common.oidc.names import group_principal, is_sign_on_name, is_token_user, prefix_of, suggestion
+from quorumlog.node.amqp.leavers_routes import routes_after
 from quorumlog.node.api.revocations import WARNINGS_MAX
 from quorumlog.node.broker.broker import Broker
 from quorumlog.proto import client_pb2 as pb
@@ -14,14 +15,14 @@ from quorumlog.proto.internal_pb2 import ChangeSecurity
 
 
 class LeaverWarnings:
-    """Builds the warnings for one change of users or ACLs. Create it before the change."""
+    """Builds the warnings for one change of users or ACLs. Create it before the `change` that is expected."""
 
-    def __init__(self, broker: Broker, request: pb.AlterSecurityRequest) -> None:
+    def __init__(self, broker: Broker, request: pb.AlterSecurityRequest, change: ChangeSecurity) -> None:
         self._broker = broker
         self._state = broker.catalogue.security
         self._request = request
         self._routes = broker.parts.amqp.cluster.routes.permissions
-        self._suspended = self._routes.suspended() if request.delete_users else []
+        self._route_warnings = [one.text for one in routes_after(broker.catalogue, request.delete_users, change)]
 
     def after(self, change: ChangeSecurity) -> Iterator[str]:
         yield from self._deletions(change)
@@ -41,11 +42,7 @@ class LeaverWarnings:
             if is_token_user(name):
                 deny = f"quorumlog acl add {shlex.quote(name)} --role admin --deny"
                 yield f"{name!r} can still log in with a new token: remove the user at the provider, or run: {deny}"
-        applied = self._state.version >= change.version
-        still = {(one.name, one.maker) for one in self._routes.suspended()} if self._suspended and applied else set()
-        for route in self._suspended:
-            if route.maker in self._request.delete_users and (route.name, route.maker) not in still:
-                yield f"{route.name} was suspended, and {'carries' if applied else 'may carry'} messages again"
+        yield from self._route_warnings
 
     def _inherited_bindings(self) -> Iterator[str]:
         denied = {acl.principal for acl in self._request.add_acls if acl.deny}

@@ -1,5 +1,6 @@
 """Changes users, ACLs, quotas and limits. Any node takes the request, and the leader of `__cluster` decides it."""
 
+from collections.abc import Iterator
 from functools import partial
 
 from quorumlog.node.broker.admin.forwarding import TIMEOUT_SECONDS, encoding
@@ -7,6 +8,8 @@ from quorumlog.node.broker.core.cluster.current_metadata import no_leader
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.registry import AdminReply
 from quorumlog.node.metadata.changes import Decision, inconsistent
+from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.metadata.permissions import is_known
 from quorumlog.node.security.decisions import decide, rights_of
 from quorumlog.node.security.principals import TokenPrincipal
 from quorumlog.node.security.scram_changes import ScramPlan, plan_change
@@ -67,10 +70,20 @@ class AccessAdmin:
         if plan.first_mechanism is not None:
             change.first_mechanisms.append(plan.first_mechanism)
         for name in sorted(set(plan.request.delete_users)):
-            deleted_ms = max(now_ms, state.deletions_ms.get(name, 0) + 1)
+            deleted_ms = max(now_ms, state.deletions_ms.get(name, 0) + 1, state.disowned_ms.get(name, 0) + 1)
             change.deletions.add(name=name, deleted_ms=deleted_ms)
+        if self._catalogue.feature_level >= FeatureLevel.DISOWNING:  # until 0.10
+            change.disowned.extend(change.deletions)
+            change.disowned.extend(self._predecessors(plan.request, now_ms))
         change.secret = b"" if state.secret else request.secret
         return ClusterCommand(change_security=change)
+
+    def _predecessors(self, request: pb.AlterSecurityRequest, now_ms: int) -> Iterator[pb.DeletedUser]:
+        """The users whose names are reused, and who were deleted before the cluster could disown them."""
+        state = self._catalogue.security
+        for name in (user.name for user in request.create_users):
+            if name in state.deletions_ms and name not in state.disowned_ms and not is_known(self._catalogue, name):
+                yield pb.DeletedUser(name=name, deleted_ms=now_ms)
 
     def _check_quotas(self, command: ClusterCommand) -> Decision:
         return self._catalogue.quotas.check(command.alter_quotas) or command

@@ -71,6 +71,8 @@ class DeadLetterRouter:
         if keep is not None and not (targets or progress.finished):
             return await Callback[pb.Error | None](keep)
         if not (routed or progress.finished):
+            if held and not progress.last_chance and self._is_stopped_by_deletion(queue, message):
+                return stopped_by_deletion(to_text(message.exchange))
             cluster.drops[Drop.DEAD_LETTER_UNROUTABLE] += 1
         can_wait = held and not progress.last_chance
         exempt = partial(self._exemptions, queue, at_least_once and progress.last_chance, can_wait)
@@ -97,14 +99,14 @@ class DeadLetterRouter:
         cluster = self._cluster
         began = self._cluster.clock.now()
         exchange = to_text(message.exchange)
-        keys = message.routing_keys()
-        if len(b".".join(keys)) > KEYS_BYTES_MAX:  # only another protocol can have written that
-            del keys[1:]
-        route = partial(cluster.routes.route_dead_letter, queue, message, keys)
+        route = partial(cluster.routes.route_dead_letter, queue, message, usable_keys(message))
         if targets := route():
             return targets
         await cluster.metadata.current(since=began - PROPAGATION_SECONDS if exchange else began)
         return route()
+
+    def _is_stopped_by_deletion(self, queue: Queue, message: AmqpMessage) -> bool:
+        return bool(self._cluster.routes.without_deletions.route_dead_letter(queue, message, usable_keys(message)))
 
     def _exemptions(self, queue: Queue, forced: bool, can_wait: bool, target: RouteTarget) -> Exempt:
         find = self._cluster.catalogue.topic_by_id
@@ -128,6 +130,18 @@ class DeadLetterRouter:
         else:
             return error
         return None
+
+
+def usable_keys(message: AmqpMessage) -> list[bytes]:
+    """Its routing keys; only the first if they are longer than AMQP allows, which another protocol can write."""
+    keys = message.routing_keys()
+    return keys[:1] if len(b".".join(keys)) > KEYS_BYTES_MAX else keys
+
+
+def stopped_by_deletion(exchange: str) -> pb.Error:
+    """Why a stored message waits. RabbitMQ would have routed it, so it must not be dropped."""
+    message = f"their route through exchange {exchange!r} was set up by a user who is deleted"
+    return make_error(pb.NOT_AUTHORIZED, message, hint="quorumlog doctor names the route, and how to take it over")
 
 
 def dead_letters_overflow(queue: Queue) -> bool:

@@ -3,10 +3,17 @@
 from functools import partial
 
 from quorumlog.common.amqp.arguments import DELAYED_PREFIX
-from quorumlog.node.amqp.message import KEYS_BYTES_MAX, from_record
+from quorumlog.node.amqp.message import from_record
 from quorumlog.node.amqp.routing import Queue, RouteTarget
 from quorumlog.node.broker.amqp.cluster import Cluster
-from quorumlog.node.broker.amqp.dead_letters import DeadLetterRouter, Results, Write, dead_letters_overflow
+from quorumlog.node.broker.amqp.dead_letters import (
+    DeadLetterRouter,
+    Results,
+    Write,
+    dead_letters_overflow,
+    stopped_by_deletion,
+    usable_keys,
+)
 from quorumlog.node.broker.core.cluster.propagation import PROPAGATION_SECONDS
 from quorumlog.node.broker.produce.exemptions import Exempt, size_exemption
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
@@ -40,11 +47,13 @@ class DelayedRouter:
             cluster.drops[Drop.QUEUE_DELETED] += 1
             return None
         message = from_record(record, b"")
-        if len(b".".join(keys := message.routing_keys())) > KEYS_BYTES_MAX:  # another protocol has written it
-            del keys[1:]
+        keys = usable_keys(message)
         message.change_headers({"x-delay": -message.delay_ms()})
         targets = cluster.routes.route_due(exchange.definition, message, keys)
         if not (targets or progress.finished):
+            unhindered = cluster.routes.without_deletions.route_due(exchange.definition, message, keys)
+            if unhindered and not progress.last_chance:
+                return stopped_by_deletion(exchange.definition.name)
             cluster.drops[Drop.UNROUTABLE] += 1
         left = [one for one in targets if (one.topic_id or one.name) not in progress.finished]
         failure = None

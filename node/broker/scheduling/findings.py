@@ -8,7 +8,8 @@ from quorumlog.common.findings import finding
 from quorumlog.node.metadata.permissions import refusal, topic_need
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.replica.replica import Replica
-from quorumlog.node.scheduling.owners import is_paused
+from quorumlog.node.scheduling.owners import is_suspended, owner_of
+from quorumlog.node.security.principals import deleted_user
 from quorumlog.proto import client_pb2 as pb
 
 OVERDUE_MS: Final = 60_000
@@ -41,21 +42,22 @@ def half_message_findings(replicas: Iterable[Replica], now_ms: int) -> Iterator[
 
 
 def schedule_findings(catalogue: CatalogueState, replicas: Iterable[Replica]) -> Iterator[pb.Finding]:
-    """One finding for each user whose schedules in a led partition are suspended by a revocation."""
-    for replica in replicas if catalogue.security.enabled else ():
+    """One finding for each user whose schedules in a led partition are suspended by a revocation or deletion."""
+    for replica in replicas:
         assert replica.partition is not None
         topic = replica.descriptor.topic
         names = defaultdict[str, list[str]](list)
         for schedule in replica.partition.timers.schedules.values():
-            if is_paused(catalogue, topic, schedule):
-                names[schedule.owner].append(schedule.name)
+            if is_suspended(catalogue, topic, schedule):
+                names[owner_of(catalogue, schedule)].append(schedule.name)
         for owner, suspended in sorted(names.items()):
             why = refusal(catalogue, owner, [topic_need(catalogue, "write", topic)])
             reason = catalogue.security.with_display_name(why.message, owner)
+            fix = "delete them, or put them again as another user"
             yield finding(
                 pb.WARNING,
                 "SCHEDULES_SUSPENDED",
                 f"{topic}[{replica.descriptor.partition}]",
                 f"suspended schedules: {len(suspended)}, such as {min(suspended)!r}, because {reason}",
-                f"delete them, or put them again as another user; or {why.hint}",
+                fix if deleted_user(owner) else f"{fix}; or {why.hint}",
             )

@@ -8,7 +8,7 @@ from typing import Final
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.scheduling.runner import BATCH_BYTES_MAX, Loaded, TimerRunner
 from quorumlog.node.scheduling.cron import next_run_ms
-from quorumlog.node.scheduling.owners import Caller, owner_of_record
+from quorumlog.node.scheduling.owners import Caller, owner_of, owner_of_record
 from quorumlog.node.scheduling.state import COMMITTED
 from quorumlog.node.scheduling.table import NEVER, Pending
 from quorumlog.proto import client_pb2 as pb
@@ -26,12 +26,13 @@ def visible_schedules(context: BrokerContext, runner: TimerRunner, caller: Calle
     found = []
     for name, timer_id in sorted(state.schedule_ids.items()):
         schedule = state.schedules[timer_id]
-        if only not in ("", name) or not caller.handles(schedule.owner):
+        owner = owner_of(context.catalogue, schedule)
+        if only not in ("", name) or not caller.handles(owner):
             continue
         timer = state.table.get(timer_id)
         assert timer is not None
         shown = pb.Schedule(
-            name=name, cron=schedule.cron, zone=schedule.zone, suspended=timer_id in suspended, owner=schedule.owner
+            name=name, cron=schedule.cron, zone=schedule.zone, suspended=timer_id in suspended, owner=owner
         )
         shown.version = timer_id
         shown.last_run_ms = schedule.last_run_ms
@@ -104,7 +105,7 @@ def list_delayed(
                 continue
             if timer not in records:
                 return pb.ListDelayedResponse(error=_unreadable())
-            if caller.handles(owner := owner_of_record(records[timer])):
+            if caller.handles(owner := owner_of_record(context.catalogue, records[timer])):
                 record = _without_owner(records[timer]) if caller.reads(owner) else None
                 response.messages.add(timer_id=timer.timer_id, due_ms=timer.due_ms, record=record)
             else:

@@ -21,7 +21,7 @@ from quorumlog.node.metadata.configs import effective
 from quorumlog.node.queues.unsettled import is_pending
 from quorumlog.node.replica.replica import CommittedEntry
 from quorumlog.node.scheduling.cron import next_run_ms
-from quorumlog.node.scheduling.owners import is_paused, owner_of_record
+from quorumlog.node.scheduling.owners import is_suspended, owner_of, owner_of_record
 from quorumlog.node.scheduling.table import DUE, ENTRY, Pending
 from quorumlog.node.storage.kv.interface import Storage
 from quorumlog.node.storage.log.entry import EntryHeader, payload_of
@@ -141,16 +141,17 @@ class TimerRunner:
 
     def schedule_owner(self, name: str) -> str:
         """The owner of that schedule."""
-        return "" if (schedule := self.schedule(name)) is None else schedule.owner
+        return "" if (schedule := self.schedule(name)) is None else owner_of(self._context.catalogue, schedule)
 
     def find_owner(self, target: int | str, done: Callable[[str | None], None]) -> None:
         """The owner of a timer or a named schedule; empty if there is none, and None if it cannot be told now."""
+        catalogue = self._context.catalogue
         if isinstance(target, str):
             done(self.schedule_owner(target))
         elif (known := self.state.halves.get(target) or self.state.schedules.get(target)) is not None:
-            done(known.owner)
+            done(owner_of(catalogue, known))
         elif (timer := self.state.table.get(target)) is not None:
-            self.load([timer], lambda loaded: done(owner_of_record(loaded[0][1]) if loaded else None))
+            self.load([timer], lambda loaded: done(owner_of_record(catalogue, loaded[0][1]) if loaded else None))
         else:
             done(None if any(target in store.ids for store in self._storing.values()) else "")
 
@@ -179,7 +180,7 @@ class TimerRunner:
             if half.checker == checker
             and now_ms >= half.prepared_ms + half.check_after_ms
             and now_ms >= checked.get(timer_id, 0) + min(5 * half.check_after_ms, CHECK_INTERVAL_MS_MAX)
-            and handles(half.owner)
+            and handles(owner_of(self._context.catalogue, half))
         )
         taken = self._one_batch([timer for _, one in due[:CHECKS_MAX] if (timer := self.state.table.get(one))])
         checked.update((timer.timer_id, now_ms) for timer in taken)
@@ -258,13 +259,13 @@ class TimerRunner:
         return drained and not self._out_of_reserve
 
     def suspended(self) -> set[int]:
-        """The timer ids of the schedules that a storage limit or a revocation stops."""
+        """The timer ids of the schedules that a storage limit, a revocation or their owner's deletion stops."""
         if self.state.schedules and self._context.stored_bytes.refusal(self.replica.group_id):
             return set(self.state.schedules)  # unlike a delayed message, a run was not counted in advance
         catalogue = self._context.catalogue
         topic = self.replica.descriptor.topic
-        schedules = self.state.schedules.items() if catalogue.security.enabled else ()
-        return {timer_id for timer_id, schedule in schedules if is_paused(catalogue, topic, schedule)}
+        schedules = self.state.schedules.items()
+        return {timer_id for timer_id, schedule in schedules if is_suspended(catalogue, topic, schedule)}
 
     def _one_batch(self, timers: list[Pending]) -> list[Pending]:
         topic = self._context.catalogue.topic_by_id(self.replica.descriptor.topic_id)

@@ -19,7 +19,7 @@ from quorumlog.node.replica.replica import CommittedEntry, Replica
 from quorumlog.node.scheduling.cron import next_run_ms
 from quorumlog.node.scheduling.owners import Caller, may_write, set_owner
 from quorumlog.node.scheduling.requests import store_command
-from quorumlog.node.security.principals import TokenPrincipal
+from quorumlog.node.security.principals import TokenPrincipal, as_deleted
 from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
@@ -120,13 +120,14 @@ class SchedulingHandler(Service):
         caller = self._caller(leader.replica, sender)
         catalogue = self._context.catalogue
         owner = runner.schedule_owner(request.schedule.name) if store.schedules else ""
-        if not caller.handles(owner):
+        # A later user of a deleted owner's name sees nothing of its schedules, but its program may put them again.
+        if not (caller.handles(owner) or owner == as_deleted(sender)):
             return caller.refusal(request.schedule.name)
         if request.replaces_version and request.replaces_version != runner.schedule_version(request.schedule.name):
             return stale_edit(f"schedule {request.schedule.name!r}")
         # An administrator who corrects a schedule does not take it away from its owner.
         stays = catalogue.security.enabled and may_write(catalogue, caller.topic, owner)
-        set_owner(store, owner if stays else caller.name)
+        set_owner(catalogue, store, owner if stays else caller.name)
         if header.producer_id:
             store.batch_header = header.pack()
         entry = runner.propose(internal_pb2.TimerCommand(store=store), done, request.schedule.name, receipt)

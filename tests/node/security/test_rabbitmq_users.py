@@ -206,7 +206,7 @@ def test_deleting_its_maker_opens_no_work_queue_to_a_route(site):
     with site.amqp(user) as connection:
         entry = dying_queue(channel := connection.channel(), "")
         channel.queue_declare(own := fresh("own"), durable=True)
-    site.native.acls.add(acl_of("*", f"!create topic {entry}"))  # so it has no owner
+    site.user(f"all exchange {entry}", *(f"all topic {name}" for name in (entry, own, jobs)))  # its next owner
     site.native.users.delete(user)
     site.native.amqp.publish(entry, jobs, b"secret", properties={"headers": {"CC": [own]}})
     until(lambda: site.native.activity.queues(own)[0].ready == 1)

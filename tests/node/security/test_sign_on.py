@@ -248,7 +248,7 @@ def test_routes_and_schedules_lose_a_group_at_a_login_after_its_tokens_have_expi
             quorumlog.connect(restored.bootstrap, token=tokens["plans"])
     for user in "binds", "plans":
         site.native.users.delete(f"oidc:{user}")
-    until(lambda: not any(suspended()))
+    assert [one.suspended for one in site.native.schedules.list(topic)] == [True]
 
 
 def test_exported_definitions_bring_the_roles_of_groups_back(site, tmp_path):

@@ -13,17 +13,20 @@ from pika.exceptions import AMQPError, ChannelClosedByBroker, ProbableAccessDeni
 from quorumlog import DeliveryFailed, NotAuthorized
 from quorumlog.cli.commands import security as commands
 from quorumlog.cli.main import main
+from quorumlog.common.acls import acl_to_wire
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import encode_properties, encode_table, short_string
 from quorumlog.proto.names import group_queue_name
+from tests.console.web import Http
 from tests.harness.waiting import WAIT, until
 from tests.node.listeners.kafka.cluster import fresh
-from tests.node.security.site import PASSWORD, Site, acl_of
+from tests.node.security.site import CREDENTIALS, PASSWORD, Site, acl_of
 from tests.node.security.teams import send, team
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 DLX, KEY = "x-dead-letter-exchange", "x-dead-letter-routing-key"
+KINDS = "topic", "exchange"
 
 
 @pytest.fixture
@@ -175,6 +178,59 @@ def test_revoking_ends_a_consumer_that_gets_its_messages_directly(site, amqp):
         until(lambda: receive() == b"never")
 
 
+@pytest.mark.parametrize("stopped", ["dead-letter exchange", "binding behind it", "binding of a delayed exchange"])
+def test_accepted_messages_wait_while_the_route_of_a_deleted_user_is_stopped(site, amqp, stopped):
+    own, bank = fresh(), amqp("admin")
+    shop = amqp(leaver := team(site, own))
+    is_delayed = "delayed" in stopped
+    bank.exchange_declare(own, "x-delayed-message" if is_delayed else "fanout", arguments={"x-delayed-type": "fanout"})
+    bank.queue_declare(own, durable=True)
+    (bank if stopped == "dead-letter exchange" else shop).queue_bind(own, own)
+    dying = shop if stopped == "dead-letter exchange" else bank
+    dying.queue_declare(f"{own}.first", durable=True, arguments={DLX: own, "x-message-ttl": 0})
+    site.native.users.delete(leaver)
+    namesake = [acl_to_wire(acl_of(leaver, f"{may} {kind} {own}*")) for may in ("read", "write") for kind in KINDS]
+    site.rpc("AlterSecurity", "admin", create_users=[{"name": leaver, "credentials": CREDENTIALS}], add_acls=namesake)
+
+    if is_delayed:
+        bank.basic_publish(own, "", b"v", pika.BasicProperties(headers={"x-delay": 1}))
+    else:
+        bank.basic_publish("", f"{own}.first", b"v")
+
+    def findings():
+        return [one for one in site.rpc("Status", "admin").findings if own in one.subject]
+
+    until(lambda: any("SUSPENDED" not in one.code and "deleted" in str(one) for one in findings()))
+    assert any("SUSPENDED" in one.code and leaver in one.message for one in findings())
+    assert bank.basic_get(own)[2] is None
+    team(site, own)
+    assert next_body(bank, own) == b"v"
+
+
+def test_deleting_a_user_shows_what_runs_as_that_user(site, amqp, client):
+    own, shared = fresh(), fresh()
+    shop = amqp(leaver := team(site, own, f"all topic {shared}", f"all exchange {shared}"))
+    team(site, shared)
+    for name in own, shared:
+        shop.exchange_declare(name, "fanout")
+        shop.queue_declare(name, durable=True)
+        shop.queue_bind(name, name)
+    site.native.topics.create(f"{own}.ticks", partitions=1)
+    client(leaver).schedules.put("nightly", f"{own}.ticks", b"v", cron="@yearly")
+    console = Http(site.node(1).address("console_address"), f"admin:{PASSWORD}")
+
+    preview = console(f"DELETE /api/users/{leaver}", {"dry_run": True})
+    running = [(one["kind"], one["stops"]) for one in preview["running"]]
+    assert running == [("schedule", True), ("route", True), ("route", False), ("connections", True)]
+    assert (len(preview["effects"]), preview["unknown"]) == (4, [])
+    assert is_routed(amqp("admin"), own)
+
+    assert console(f"DELETE /api/users/{leaver}")["running"][:3] == preview["running"][:3]
+    assert [is_routed(amqp("admin"), name) for name in (own, shared)] == [False, True]
+    (schedule,) = site.native.schedules.list(f"{own}.ticks")
+    assert (schedule.suspended, schedule.owner) == (True, f"deleted:{leaver}")
+
+
 def test_a_binding_passes_from_a_deleted_user_to_the_owners_of_its_queue(site, amqp):
     own, source, bank = fresh(), fresh(), amqp("admin")
     bank.exchange_declare(source, "fanout")
@@ -182,7 +238,7 @@ def test_a_binding_passes_from_a_deleted_user_to_the_owners_of_its_queue(site, a
     shop.queue_declare(own)
     shop.queue_bind(own, source)
     site.native.users.delete(first)
-    assert is_routed(bank, source)
+    assert not is_routed(bank, source)
     second = team(site, own, grant)
     assert is_routed(bank, source)
     site.native.acls.remove(acl_of(second, grant))
@@ -302,6 +358,11 @@ def test_a_restore_keeps_the_owners_of_timers_and_routes(tmp_path, monkeypatch):
         old.native.queues.create("dead")
         topic = old.topic()
         user, other = team(old, "shop.", f"write topic {topic}", *grants), old.user(f"write topic {topic}")
+        with old.client(user) as predecessor:
+            predecessor.schedules.put("former", topic, "v", cron="@daily")
+        state = old.native.acls.export_state()
+        old.native.users.delete(user)
+        old.native.acls.import_state(state)
         with old.client(user) as shop, shop.producer() as producer, old.amqp(user) as connection:
             handles = [producer.prepare(topic, "v", checker="c").id]
             handles.append(producer.send(topic, "v", delay="1h").result(WAIT).handle)
@@ -315,6 +376,7 @@ def test_a_restore_keeps_the_owners_of_timers_and_routes(tmp_path, monkeypatch):
         assert main(["backup", "restore", folder, "-b", new.bootstrap]) == 0
         with new.client(user) as shop, new.client(other) as stranger, new.amqp("admin") as connection:
             assert [len(one.schedules.list(topic)) for one in (shop, stranger)] == [1, 0]
+            assert {one.name: one.suspended for one in new.native.schedules.list()} == {"daily": False, "former": True}
             for handle in handles:
                 with pytest.raises(NotAuthorized, match="another user"):
                     stranger.cancel(handle)

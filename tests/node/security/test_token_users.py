@@ -107,7 +107,7 @@ def test_a_token_without_groups_takes_nothing_from_a_running_service(site):
 
 
 @pytest.mark.sweep(quick=0)
-def test_a_leaver_is_found_by_name_and_deleting_her_says_what_starts_again(site):
+def test_a_leaver_is_found_by_name_and_deleting_her_says_what_stops(site):
     token, topic = site.token("0b5c", preferred_username="Eve@<b>", groups=["shop", "readers"]), site.topic()
     label, console = "oidc:0b5c (Eve@<b>)", Http(console_address(site, 1), f"admin:{PASSWORD}")
     with quorumlog.connect(site.bootstrap, token=site.token("heir", groups=["shop", "readers"])) as heir:
@@ -136,7 +136,8 @@ def test_a_leaver_is_found_by_name_and_deleting_her_says_what_starts_again(site)
     suspensions = [one for one in site.rpc("Status", "admin").findings if one.code.endswith("_SUSPENDED")]
     assert ["Eve@<b>" in one.message for one in suspensions] == [True] * 5
 
-    connection, said = site.amqp(token), cli(site, "user delete oidc:0b5c").stderr
+    connection, done = site.amqp(token), cli(site, "user delete oidc:0b5c")
+    said = done.stdout + done.stderr
     for word in "denied", "'nightly'", "'amq.fanout'", "'own'", "queue 'copies'", "'work'":
         assert word in said
     with pytest.raises(ConnectionClosedByBroker, match="deleted"):

@@ -1,0 +1,42 @@
+"""Says what the deletion of users does to the routes that they have set up."""
+
+from collections.abc import Collection
+from copy import copy
+from typing import Final
+
+from quorumlog.node.amqp.route_permissions import RoutePermissions
+from quorumlog.node.metadata.state import CatalogueState
+from quorumlog.node.security.principals import as_deleted
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.internal_pb2 import ChangeSecurity
+
+_STOPS: Final = {
+    "binding": "stops, so new messages no longer go there",
+    "alternate": "stops, so new messages no longer go there",
+    "dead_letter_exchange": "stops, and its dead letters wait",
+    "dead_letter_queue": "stops, and its dead letters wait",
+}
+"""By kind of route."""
+
+
+def routes_after(catalogue: CatalogueState, users: Collection[str], change: ChangeSecurity) -> list[pb.UserRoute]:
+    """The routes of `users`, those that stop first. `change` deletes them, and is not applied yet."""
+    if not users:
+        return []
+    later = copy(catalogue)
+    later.security = catalogue.security.after(change)
+    found = []
+    for now, then in zip(RoutePermissions(catalogue).stored(), RoutePermissions(later).stored(), strict=True):
+        if now.maker not in users:
+            continue
+        stops = then.refusal_as(as_deleted(now.maker)) is not None
+        if stops:
+            fate = _STOPS[now.kind]
+        elif not later.security.enabled:
+            fate = "goes on while permissions are off"
+        elif now.refusal_as(now.maker) is None:
+            fate = "goes on, because it does not depend on this user"
+        else:
+            fate = "was suspended, and carries messages again with the permissions of its other owners"
+        found.append(pb.UserRoute(stops=stops, text=f"{now.name} {fate}"))
+    return sorted(found, key=lambda one: (not one.stops, one.text))
