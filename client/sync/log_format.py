@@ -1,43 +1,39 @@
 """The lines that `LogHandler` sends unless the program sets a formatter."""
 
 import dataclasses
+import json
 import logging
+import math
 import numbers
 import re
-from datetime import UTC, datetime
+from collections import deque
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
+from pathlib import PurePath
 from typing import Any, override
+from uuid import UUID
 
 from pythonjsonlogger.core import merge_record_extra
-from pythonjsonlogger.defaults import unknown_default
-from pythonjsonlogger.json import JsonEncoder, JsonFormatter
+from pythonjsonlogger.defaults import bytes_default
+from pythonjsonlogger.json import JsonFormatter
 
-_OWN_FIELDS = frozenset(("time", "level", "logger", "message", "exception", "stack"))
+OWN_FIELDS = frozenset(("time", "level", "logger", "message", "exception", "stack"))
 _SURROGATE = re.compile("[\ud800-\udfff]")
-_REPAIR_DEPTH_MAX = 20
-_LINE_BYTES_MAX = 1_000_000
-"""A longer line has its extra fields cut, so that it fits a topic's default `max.message.bytes`."""
-_CUT_FIELD_CHARACTERS = 1000
+_DEPTH_MAX = 100
+_INTEGER_BITS_MAX = 14_000
+"""Python refuses to write an integer of more than 4300 digits."""
+_SENT_AS_TEXT = (Decimal, UUID, timedelta, PurePath, IPv4Address, IPv6Address, IPv4Network, IPv6Network)
 # The first lines of what `logging.Formatter` appends to a message.
 _EXCEPTION = re.compile(r"\n(?=(?:  \+ Exception Group )?Traceback \(most recent call last\):\n)")
 _STACK = re.compile(r"\n(?=Stack \(most recent call last\):\n)")
 
-
-class _Encoder(JsonEncoder):
-    @override
-    def default(self, o: Any) -> Any:
-        if dataclasses.is_dataclass(o) and not isinstance(o, type):
-            # `repr=False` is how a dataclass keeps a password out of logs.
-            return {field.name: getattr(o, field.name) for field in dataclasses.fields(o) if field.repr}
-        if isinstance(o, numbers.Real):  # NumPy's would otherwise become text
-            return int(o) if isinstance(o, numbers.Integral) else float(o)
-        return super().default(o)
-
-
-_encode = _Encoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
+_encode = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 
 
 class JsonLineFormatter(JsonFormatter):
-    """Formats a record as one JSON object that strict parsers accept, whatever its fields hold."""
+    """Formats a record as one JSON object that strict parsers accept, with only the plain data of its fields."""
 
     @override
     def add_fields(self, log_data: dict[str, Any], record: logging.LogRecord, message_dict: dict[str, Any]) -> None:
@@ -55,15 +51,13 @@ class JsonLineFormatter(JsonFormatter):
             _split_message(log_data, "exception", _EXCEPTION)
         for fields in message_dict, merge_record_extra(record, {}, self.reserved_attrs):
             for name, value in fields.items():
-                while name in log_data or name in _OWN_FIELDS:
+                while name in log_data or name in OWN_FIELDS:
                     name = f"extra_{name}"
                 log_data[name] = value
 
     @override
     def jsonify_log_record(self, log_data: dict[str, Any]) -> str:
-        line = _json(log_data)
-        excess_bytes = (len(line) if line.isascii() else len(line.encode())) - _LINE_BYTES_MAX
-        return line if excess_bytes <= 0 else _json(_shortened(log_data, excess_bytes))
+        return json_text(_plain(log_data, ()))
 
 
 def _split_message(log_data: dict[str, Any], name: str, beginning: re.Pattern[str]) -> None:
@@ -74,43 +68,64 @@ def _split_message(log_data: dict[str, Any], name: str, beginning: re.Pattern[st
         log_data[name] = message[found.end() :]
 
 
-def _json(value: object) -> str:
-    try:
-        text = _encode(value)
-    except Exception:  # noqa: BLE001 - encoding runs methods of the program's objects
-        text = _encode(_repaired(value, ()))
+def json_text(value: object) -> str:
+    """Write JSON's own types as text that can be encoded in UTF-8."""
+    text = _encode(value)
     if text.isascii():
         return text
     # As text, and not as a JSON escape, which PostgreSQL, DuckDB and orjson would refuse.
     return _SURROGATE.sub(lambda found: f"\\\\u{ord(found[0]):04x}", text)
 
 
-def _shortened(log_data: dict[str, Any], excess_bytes: int) -> dict[str, Any]:
-    """Cut the longest extra fields until `excess_bytes` are saved. Each then says how long it was."""
-    extras = {name: _json(value) for name, value in log_data.items() if name not in _OWN_FIELDS}
-    shortened = dict(log_data)
-    for name, text in sorted(extras.items(), key=lambda extra: -len(extra[1])):
-        if excess_bytes <= 0 or len(text) <= _CUT_FIELD_CHARACTERS:
-            break
-        size_bytes = len(text.encode())
-        beginning = (log_data[name] if isinstance(log_data[name], str) else text)[:_CUT_FIELD_CHARACTERS]
-        shortened[name] = f"{beginning}... (cut from {size_bytes} bytes)"
-        excess_bytes -= size_bytes - len(_json(shortened[name]).encode())
-    return shortened
+def _plain(value: Any, parents: tuple[int, ...]) -> object:
+    """Return `value` in JSON's own types. `parents` has the ids of its containers.
 
-
-def _repaired(value: object, parents: tuple[int, ...]) -> object:
-    """Return `value` with text for each part that JSON cannot hold. `parents` has the ids of its containers."""
+    An object that is not plain data becomes the name of its class. Its text may hold secrets, as a request's does.
+    """
+    kind = type(value)  # `isinstance` would make a lazy proxy, such as Django's `request.user`, load its object
+    if value is None or kind is bool or issubclass(kind, str):
+        return value
+    if id(value) in parents or len(parents) >= _DEPTH_MAX:
+        return "..."
     try:
-        _encode(value)
-    except Exception:  # noqa: BLE001 - as above
-        if id(value) in parents:
-            return "..."
-        if len(parents) < _REPAIR_DEPTH_MAX:
-            parents = (*parents, id(value))
-            if isinstance(value, dict):
-                return {unknown_default(name): _repaired(one, parents) for name, one in list(value.items())}
-            if isinstance(value, list | tuple):
-                return [_repaired(one, parents) for one in value]
-        return unknown_default(value)
-    return value
+        converted: object = _scalar(value, kind)
+        if converted is None:
+            converted = _contents(value, kind, (*parents, id(value)))
+    except Exception:  # noqa: BLE001 - this runs methods of the program's objects
+        converted = None
+    return f"<{kind.__name__}>" if converted is None else converted
+
+
+def _scalar(value: Any, kind: type) -> str | float | None:
+    """Return None unless the value is a single number, time, id or the like."""
+    if issubclass(kind, numbers.Integral):
+        return int(value) if int(value).bit_length() <= _INTEGER_BITS_MAX else None
+    if issubclass(kind, numbers.Real):
+        return float(value) if math.isfinite(value) else str(float(value))
+    if issubclass(kind, (date, time)):
+        return str(value.isoformat())
+    if issubclass(kind, (bytes, bytearray)):
+        return bytes_default(value)
+    return str(value) if issubclass(kind, _SENT_AS_TEXT) else None
+
+
+def _contents(value: Any, kind: type, parents: tuple[int, ...]) -> object:
+    """Return None unless the value only holds other values."""
+    if issubclass(kind, dict):  # not any Mapping: Starlette's request and `os.environ` are ones
+        return {_name(key, parents): _plain(one, parents) for key, one in list(value.items())}
+    if issubclass(kind, (list, tuple, set, frozenset, deque)):
+        return [_plain(one, parents) for one in list(value)]
+    if issubclass(kind, Enum):
+        return _plain(value.value, parents)
+    if dataclasses.is_dataclass(kind):
+        # `repr=False` is how a dataclass keeps a password out of logs.
+        names = (field.name for field in dataclasses.fields(kind) if field.repr)
+        return {name: _plain(getattr(value, name), parents) for name in names}
+    return _plain(value.tolist(), parents) if kind.__module__ == "numpy" else None
+
+
+def _name(key: object, parents: tuple[int, ...]) -> str:
+    name = _plain(key, parents)
+    if isinstance(name, list):
+        return str(tuple(name))
+    return name if isinstance(name, str) else _encode(name)

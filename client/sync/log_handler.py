@@ -16,6 +16,7 @@ from quorumlog.core.producer.send_plan import HeadersLike, check_record, headers
 from quorumlog.core.producer.timing import valid_name
 from quorumlog.errors import DeliveryFailed, InvalidRequest, QuorumlogError
 from quorumlog.sync.client import Client, connect
+from quorumlog.sync.log_cutting import cut_line
 from quorumlog.sync.log_format import JsonLineFormatter
 from quorumlog.sync.log_relay import cache_levels
 from quorumlog.sync.producer import Producer
@@ -102,6 +103,7 @@ class LogHandler(logging.Handler):
             assert isinstance(detached, DetachedProducer)
             # Not as a default key: a compacted topic would keep one line of it, and an ordered queue run one at a time.
             detached.pin_keyless(f"{machine_name()}:{os.getpid()}".encode(errors="backslashreplace"))
+            detached.cut_long_values(cut_line)
             detached._failure_log.divert = self._losses.add
             producer = self._producers.setdefault(PROCESS.generation, producer)
         return producer

@@ -10,12 +10,15 @@ import queue
 import subprocess
 import sys
 from collections import defaultdict
+from collections.abc import Mapping
 from datetime import datetime
+from decimal import Decimal
 
 import pytest
 
 import quorumlog
 from quorumlog.proto.queue_headers import TAG
+from quorumlog.sync.log_cutting import cut_line
 from quorumlog.sync.log_format import JsonLineFormatter
 
 pytestmark = pytest.mark.processes
@@ -112,13 +115,83 @@ def test_a_dataclass_hides_the_fields_that_its_repr_hides():
     assert "secret" not in str(line)
 
 
-@pytest.mark.parametrize("body", ["x" * 2_000_000, "é" * 600_000, list(range(200_000))], ids=["text", "utf8", "list"])
+class Request(Mapping):
+    """Like Starlette's, which is a mapping, and Django's, whose text has the query string."""
+
+    def __repr__(self):
+        return "/reset?token=secret"
+
+    def __iter__(self):
+        return iter(["query_string"])
+
+    def __getitem__(self, name):
+        return "token=secret"
+
+    def __len__(self):
+        return 1
+
+
+def test_only_plain_data_is_sent_at_any_depth():
+    holder = dataclasses.make_dataclass("Holder", ["request"])
+    request = Request()
+    nested = [{"a": (request, 1)}, {request.__repr__: 2, (request.__repr__,): 3}, holder(request), OSError(request)]
+    line = line_of({"message": request, "logged": request}, request=request, nested=nested, price=Decimal("1.50"))
+    assert "secret" not in str(line)
+    assert (line["request"], line["nested"][0], line["price"]) == ("<Request>", {"a": ["<Request>", 1]}, "1.50")
+
+
+def cut(bytes_max=1 << 20, **attributes):
+    record = logging.makeLogRecord({"msg": "m", "name": "shop", "levelname": "INFO", **attributes})
+    line = cut_line(JsonLineFormatter().format(record).encode(), bytes_max)
+    assert len(line) <= bytes_max
+    assert b"cut from" in line
+    return parsed(line)
+
+
+@pytest.mark.parametrize("body", ["x" * 2_000_000, "é" * 600_000, ["y" * 99] * 20_000], ids=["text", "utf8", "list"])
 def test_a_huge_extra_field_is_cut_so_that_the_line_fits_a_topic(body):
-    line = line_of("m" * 5000, body=body, other="y" * 5000)
+    line = cut(msg="m" * 5000, body=body, other="y" * 5000)
     assert (line["message"], line["other"]) == ("m" * 5000, "y" * 5000)
     assert len(line["body"]) < 2000
-    assert line["body"].startswith(str(body[:2])[:2])
     assert line["body"].endswith(" bytes)")
+
+
+@pytest.mark.parametrize("filling", ["x", "\0", "\udc80", "🙂\n"], ids=["text", "escaped", "surrogate", "lines"])
+@pytest.mark.parametrize("bytes_max", [2000, 40_000])
+def test_long_texts_keep_their_beginning_and_end(filling, bytes_max):
+    text = f"first {filling * bytes_max} last"
+    line = cut(bytes_max, msg=text, exc_text=text, stack_info=text, order=7)
+    assert line["order"] == 7
+    for name in "message", "exception", "stack":
+        assert line[name].startswith("first")
+        assert line[name].endswith("last")
+
+
+def test_a_cut_traceback_keeps_the_frames_between_long_errors():
+    error = f"KeyError: {'x' * 600_000}"
+    assert "\n  File shop.py\nKeyError" in cut(exc_text=f"{error}\n  File shop.py\n{error}")["exception"]
+
+
+def test_too_many_fields_are_left_out():
+    assert cut(2000, **{f"field{number}": number for number in range(500)})["message"] == "m"
+
+
+@pytest.mark.parametrize("formatter", [None, logging.Formatter()], ids=["json", "text"])
+@pytest.mark.parametrize("limit", [None, 3000, 2 << 20])
+def test_a_line_is_cut_to_its_topics_limit_before_and_after_the_lookup(fake, formatter, limit):
+    fake.create("logs", 1)
+    if limit:
+        fake.limits["logs"] = limit
+    handler = quorumlog.LogHandler("logs", fake.bootstrap, key="k" * 1000, flush_timeout=60)
+    handler.setFormatter(formatter)
+    for _ in range(2):
+        handler.handle(logging.makeLogRecord({"msg": "x" * 1_300_000, "levelno": logging.ERROR}))
+        handler.flush()
+    assert handler._producer()._producer._core.buffered_bytes == 0
+    handler.close()
+    lines = fake.values("logs")
+    assert [b"cut from 1300000" in line for line in lines] == [limit != 2 << 20] * 2
+    assert max(map(len, lines)) + 1000 < (limit or 1 << 20)
 
 
 @pytest.mark.parametrize("error", [KeyError("card"), ExceptionGroup("all", [KeyError("card")])], ids=["one", "group"])

@@ -2,7 +2,7 @@
 
 import asyncio
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
@@ -65,6 +65,10 @@ class DetachedProducer(Producer[Any, Any]):
         """
         self._pinning_key = key
 
+    def cut_long_values(self, cut: Callable[[bytes, int], bytes]) -> None:
+        """Send what `cut` makes of a value and the bytes that it may have, in place of refusing a long record."""
+        self._holding.cut = cut
+
     # -- in the sender's thread
 
     @override
@@ -80,6 +84,9 @@ class DetachedProducer(Producer[Any, Any]):
         now: float,
     ) -> SendFuture | None:
         half = timing is not None and timing[0].checker  # `prepare` waits for the cluster anyway
+        if self._holding.cut is not None:
+            value, key = check_record(value, key)
+            value = self._holding.fitted(topic, value, key, headers, looked_up=topic in self._routes)
         if half or topic not in self._holding.held:
             future = super()._buffer(topic, value, key, headers, partition, timestamp, timing, now)
             if half or future is not None:

@@ -17,6 +17,8 @@ from quorumlog.futures import BatchCompletion
 from quorumlog.util.locks import interrupted
 
 ANY_PARTITION = -1
+_BATCH_OVERHEAD_BYTES = 128
+"""More than a batch of one record adds to that record's size."""
 
 
 class HeldBatch(PendingBatch):
@@ -71,12 +73,26 @@ class HoldingCore(ProducerCore):
         self.held: dict[str, deque[HeldBatch]] = {}
         self.identified = False
         self.lookup_error: QuorumlogError | None = None
+        self.cut: Callable[[bytes, int], bytes] | None = None
+        """Shortens a value to a number of bytes. With None, a record that is too long for its topic is refused."""
         self._last_error = last_error
         self._look_up: Callable[[str], None] | None = None
 
     def identify(self, producer_id: int, epoch: int) -> None:
         """Take the id that the cluster has handed out. This must come before `place`."""
         self._producer_id, self._epoch, self.identified = producer_id, epoch, True
+
+    def fitted(
+        self, topic: str, value: bytes | None, key: bytes | None, headers: Headers, *, looked_up: bool
+    ) -> bytes | None:
+        """Return the value, after `cut` if the record is too long for its topic or for the buffer."""
+        if self.cut is None or value is None:
+            return value
+        if not looked_up and self.buffered_bytes + len(value) <= self.settings.buffer_memory // 2:
+            return value  # the topic's limit may be above the default
+        limit_bytes = self._size_limits.get(topic, self.settings.record_size_max)
+        value_bytes_max = limit_bytes - _BATCH_OVERHEAD_BYTES - record_size_bytes(None, key, headers)
+        return self.cut(value, min(value_bytes_max, self.settings.buffer_memory))
 
     def hold(
         self,
@@ -139,8 +155,10 @@ class HoldingCore(ProducerCore):
         """Move a topic's oldest held batch to its partitions. `partition_of` takes a key, and may refuse the record."""
         topic, refused = held.topic, dict[str, tuple[PendingBatch, QuorumlogError]]()
         with self._settling():
-            for at, value in enumerate(held.values):
+            for at, whole in enumerate(held.values):
                 key, headers = held.keys[at] if held.keys else None, (held.headers or {}).get(at, ())
+                value = self.fitted(topic, whole, key, headers, looked_up=True)
+                self.buffered_bytes -= len(whole or b"") - len(value or b"")
                 size = record_size_bytes(value, key, headers)
                 try:
                     if size > self.record_size_max(topic):
