@@ -56,7 +56,9 @@ class Rpc:
         options["grpc.http2.ping_timeout_ms"] = round(ping_timeout_seconds * 1000)
         return PeerCall(Channel(self, address, options), method)
 
-    async def open_connection(self, host: str, port: int | str, ssl: object = None) -> tuple[None, SimpleNamespace]:
+    async def open_connection(
+        self, host: str, port: int, ssl: object = None, **_: object
+    ) -> tuple[None, SimpleNamespace]:
         """Replaces asyncio.open_connection for a client that only probes an address. There is no TLS."""
         while (this_process().host, host) in self.network.swallowed:  # noqa: ASYNC110 # as TCP tries again
             await asyncio.sleep(LOOK_AGAIN_SECONDS)

@@ -51,6 +51,8 @@ def standing_in(site: Site) -> Iterator[None]:
         "quorumlog.node.net.transport.bind_grpc": lambda *_: [],
         "quorumlog.node.net.transport.open_call": rpc.open_call,
         "quorumlog.aio.rpc.channels.produces_without_grpcio": lambda *_: False,
+        "quorumlog.aio.rpc.channels.ips_of": _host_itself,
+        "quorumlog.aio.rpc.tls.ips_of": _host_itself,
         "quorumlog.aio.client.base.random": seeded,
         "quorumlog.aio.lifetime.Lifetime.start": _no_exit_hooks,
         "quorumlog.tools.diagnosis.examine.random": seeded,
@@ -101,6 +103,11 @@ class _Story(logging.Handler):
         self._timeline.tell(record.getMessage())
         if record.exc_info and record.exc_info[1] is not None:
             self._timeline.fail(record.exc_info[1])
+
+
+async def _host_itself(host: str, _port: int) -> list[str]:
+    """The simulated network knows machines by name."""
+    return [host]
 
 
 async def _no_exit_hooks(_lifetime: object) -> None:

@@ -87,7 +87,8 @@ def test_finding_out_why_a_node_does_not_answer_can_be_cancelled_at_any_step(mon
     address = f"127.0.0.1:{free_ports(1)[0]}"
 
     async def cancelled_after(steps: int) -> bool:
-        monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", AsyncMock())  # no thread: steps are counted
+        # No thread, because steps are counted.
+        monkeypatch.setattr("quorumlog.aio.rpc.channels.ips_of", AsyncMock(return_value=["127.0.0.1"]))
         task = asyncio.create_task(diagnose(address))
         for _ in range(steps):
             await asyncio.sleep(0)

@@ -2,11 +2,9 @@
 
 import asyncio
 import base64
-import encodings.idna  # noqa: F401 - getaddrinfo would import it in a thread, and a child forked meanwhile would hang
 import math
 import os
 import re
-import socket
 import ssl
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -18,8 +16,8 @@ from google.protobuf.message import DecodeError
 from grpc import ChannelConnectivity, StatusCode, aio
 
 from quorumlog.aio.http2.connection import Http2Connection, Stream
+from quorumlog.aio.resolving import ips_of
 from quorumlog.common.addresses import split_host_port
-from quorumlog.util.threads import in_thread
 
 _CONNECT_SECONDS = 10.0
 _PREFIX_BYTES = 5  # of each message: a compression flag and the length
@@ -120,14 +118,14 @@ class Channel:
         if not port.isdecimal() or int(port) > 65535:
             return "a forked process and gevent need an address of the form host:port"
         try:
-            found = await in_thread(partial(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM))
+            found = await ips_of(host, int(port))
         except (OSError, UnicodeError) as error:
             return f"DNS resolution failed: {error}"
         failures = []
-        for number, (*_unused, target) in enumerate(found, 1):
+        for number, ip in enumerate(found, 1):
             try:
                 async with asyncio.timeout(_CONNECT_SECONDS / len(found)):
-                    await self._dial(host, str(target[0]), int(port), last=number == len(found))
+                    await self._dial(host, ip, int(port), last=number == len(found))
                 return ""
             except TimeoutError:
                 failures.append("timed out while connecting")

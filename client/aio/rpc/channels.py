@@ -1,7 +1,6 @@
 """Connections to nodes, one channel per address, and actionable errors for connection failures."""
 
 import asyncio
-import errno
 import os
 import re
 import socket
@@ -15,6 +14,7 @@ from grpc import aio
 from quorumlog.aio.background import Background
 from quorumlog.aio.credentials import ChannelWithLogin, Login, TokenCredentials
 from quorumlog.aio.http2.channel import Channel
+from quorumlog.aio.resolving import ips_of, open_first
 from quorumlog.aio.rpc.dialing import AS_ADVERTISED, ChannelWithMetadata, Dialing
 from quorumlog.aio.rpc.renewal import TokenRenewal
 from quorumlog.aio.rpc.tls import ClientTls, lack_of_tls
@@ -472,15 +472,14 @@ async def diagnose(address: str) -> ConnectionFailed:
             address=address,
             stage="dns",
         )
-    loop = asyncio.get_running_loop()
     try:
         async with asyncio.timeout(_DIAGNOSIS_SECONDS):
-            await loop.getaddrinfo(host, int(port), type=socket.SOCK_STREAM)
+            ips = await ips_of(host, int(port))
     except (OSError, TimeoutError) as error:
         return _unresolved(address, str(error) or "no answer")
     try:
         async with asyncio.timeout(_DIAGNOSIS_SECONDS):
-            _, writer = await asyncio.open_connection(host, int(port))
+            _, writer = await open_first(ips, int(port))
     except TimeoutError:
         return ConnectionFailed(
             f"no answer from {address} within {_DIAGNOSIS_SECONDS:.0f} s",
@@ -489,8 +488,7 @@ async def diagnose(address: str) -> ConnectionFailed:
             stage="tcp",
         )
     except OSError as error:
-        # For a name with several addresses, asyncio combines all failures into one error.
-        if isinstance(error, ConnectionRefusedError) or f"[Errno {errno.ECONNREFUSED}]" in str(error):
+        if isinstance(error, ConnectionRefusedError):
             return _refused(address)
         return ConnectionFailed(
             f"cannot connect to {address}: {error.strerror or error}",

@@ -7,6 +7,7 @@ import os
 import ssl
 from typing import Final
 
+from quorumlog.aio.resolving import ips_of, open_first
 from quorumlog.aio.rpc.key_types import unsupported_key_type
 from quorumlog.common.addresses import split_host_port
 from quorumlog.common.paths import user_path
@@ -127,8 +128,10 @@ async def _shake_hands(address: str, context: ssl.SSLContext) -> bool:
         OSError: the handshake has failed, or taken too long.
     """
     host, port = split_host_port(address)
+    if not port.isdecimal():
+        raise OSError(f"{address} has no port")
     async with asyncio.timeout(_HANDSHAKE_SECONDS):
-        reader, writer = await asyncio.open_connection(host, port, ssl=context)
+        reader, writer = await open_first(await ips_of(host, int(port)), int(port), context, host)
         try:
             return bool(await reader.read(1))
         except ssl.SSLError, ConnectionResetError:
