@@ -157,7 +157,7 @@ oidc-provider: ## install the identity provider for the slow tests of single sig
 
 test-newest: setup $(NEWEST)/.installed ## short tests of the client on Python 3.15; needs micromamba
 	.ci/test-python $(CURDIR)/$(NEWEST)/bin/python .ci/newest.lock $(CLIENT_TESTS) \
-		$(patsubst %,tests/client/test_%.py,lifetime portal) tests/cli/test_arguments.py
+		$(patsubst %,tests/client/test_%.py,exit_hooks lifetime portal) tests/cli/test_arguments.py
 
 lint-ci: $(ACTIONLINT)/.installed $(BUF)/.installed ## check the GitHub workflows and messaging.proto; needs micromamba
 	$(ACTIONLINT)/bin/actionlint .github/workflows/*.yml

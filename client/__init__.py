@@ -23,7 +23,10 @@ import importlib
 import os
 from typing import TYPE_CHECKING
 
-from quorumlog.util import process as _process  # noqa: F401 - notices forks from now on
+from quorumlog.util.lazy_imports import keep_own_imports_eager as _keep_own_imports_eager
+
+_keep_own_imports_eager()
+importlib.import_module("quorumlog.util.process")  # notices forks from now on
 
 if TYPE_CHECKING:
     from quorumlog import aio
@@ -228,6 +231,7 @@ _MODULES = {name: f"quorumlog.{home}" for home, names in _HOMES.items() for name
 def __getattr__(name: str) -> object:
     if name == "__version__":
         return importlib.import_module("importlib.metadata").version("quorumlog")
+    _keep_own_imports_eager()  # the program may have changed Python's settings since
     if name == "aio":
         return importlib.import_module("quorumlog.aio")
     home = _MODULES.get(name)

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import ctypes
 import logging
 import sys
 import weakref
@@ -12,11 +13,13 @@ from typing import Any, Protocol
 
 from quorumlog.aio.background import end_restarted
 from quorumlog.aio.cluster import Cluster, Deadline
+from quorumlog.aio.log_relay import guard_logging
 from quorumlog.aio.producer import Producer
 from quorumlog.aio.rpc.channels import Pool
 from quorumlog.core.sends import log_failed_send, only_failure_lines
 from quorumlog.errors import DeliveryFailed, FailedBatch, QuorumlogError
 from quorumlog.util.exit_hooks import on_exit, watch_worker_exit
+from quorumlog.util.lazy_imports import finish_imports
 from quorumlog.util.pool_termination import unwatch_pool_termination, watch_pool_termination
 from quorumlog.util.process import PROCESS
 from quorumlog.util.threads import running_loop
@@ -54,12 +57,14 @@ class Lifetime:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._on_cluster_dropped = weakref.finalize(cluster, self._spawn, self.close)
         self._on_cluster_dropped.atexit = False
+        finish_imports()
 
     async def start(self) -> None:
         """Attach to the running loop."""
         if self._loop is None:
             self._loop = asyncio.get_running_loop()
             _OPEN.add(self)
+            guard_logging()
             watch_worker_exit()
             if self._loop not in _SHUTDOWN_HOOKS:
                 hook = _SHUTDOWN_HOOKS[self._loop] = _until_shutdown(self._loop)
@@ -75,12 +80,14 @@ class Lifetime:
 
     def add_reader(self, reader: Reader) -> None:
         """Close it if the event loop ends first. Thread-safe."""
+        finish_imports()  # its telemetry may be new
         self._readers[id(reader)] = reader
 
     # -- producers
 
     def add(self, producer: Producer[Any, Any]) -> None:
         """Track a new producer. Thread-safe."""
+        finish_imports()  # its telemetry may be new
         self._producers[id(producer)] = producer
         producer._on_dropped = self._on_dropped
         watch_pool_termination()
@@ -199,6 +206,4 @@ def _finish_all() -> None:
     for lifetime in list(_OPEN):
         lifetime.finish_at_exit()
         if lifetime._process != PROCESS.generation:
-            import ctypes
-
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(lifetime))  # nor may the interpreter's teardown collect them

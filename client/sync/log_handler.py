@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 from logging.handlers import MemoryHandler
 from typing import Any, override
 
+from quorumlog.aio.log_relay import drain_log
 from quorumlog.aio.producing.detached import DetachedProducer
 from quorumlog.core.producer.options import option_headers
 from quorumlog.core.producer.send_plan import HeadersLike, check_record, headers_of
@@ -18,7 +19,6 @@ from quorumlog.errors import DeliveryFailed, InvalidRequest, QuorumlogError
 from quorumlog.sync.client import Client, connect
 from quorumlog.sync.log_cutting import cut_line
 from quorumlog.sync.log_format import JsonLineFormatter
-from quorumlog.sync.log_relay import cache_levels
 from quorumlog.sync.producer import Producer
 from quorumlog.util.clock import monotonic
 from quorumlog.util.durations import Duration, Size, seconds, size_bytes
@@ -36,7 +36,8 @@ class LogHandler(logging.Handler):
     """Sends each formatted line to a topic, through a client of its own. A log call never waits for the cluster.
 
     Without a formatter, a line is a JSON object with `time`, `level`, `logger`, `message`, any `exception` and `stack`,
-    and the fields of `extra`.
+    and the fields of `extra`. Only plain data is sent: any other object becomes the name of its class, such as
+    `<WSGIRequest>`. A line that is too long for the topic is cut, and says so.
 
     Lines stay in the buffer until they are stored. Those that do not fit, or that the cluster refuses, are dropped and
     counted. The first loss, and the total on closing, are written to standard error.
@@ -124,7 +125,7 @@ class LogHandler(logging.Handler):
     @override
     def handle(self, record: logging.LogRecord) -> bool:
         """Filter and emit without the handler's lock, which another thread may hold while it flushes."""
-        if record.levelno < logging.INFO and record.name.partition(".")[0] in ("asyncio", "grpc"):
+        if record.levelno < logging.INFO and record.name.partition(".")[0] in ("asyncio", "grpc", "hpack"):
             return False  # sending a line causes more of these
         passed: object = self.filter(record)
         if passed:
@@ -135,7 +136,6 @@ class LogHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         """Buffer the line, or drop it."""
         self._flushed = False
-        cache_levels()  # now: by the time of a flush, the client's thread may already be blocked
         try:
             line = self.format(record).encode(errors="backslashreplace")
             if self._ended:
@@ -233,6 +233,7 @@ def _end_all() -> None:
 
 def _finish_before_signal() -> None:
     """The handlers stay usable, because the first process of a container survives the signal."""
+    drain_log()
     for reference in reversed(vars(logging)["_handlerList"]):
         if isinstance(buffer := reference(), MemoryHandler) and buffer.flushOnClose and buffer.target in _HANDLERS:
             buffer.flush()

@@ -1,19 +1,19 @@
 """A bridge from threads to one event loop that runs in a thread of its own."""
 
 import asyncio
-import contextlib
 import sys
 import threading
 import traceback
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+from quorumlog.aio.log_relay import drain_log, guard_logging
 from quorumlog.errors import InvalidRequest, Outcome, TimedOut, client_closed
-from quorumlog.sync.log_relay import LogRelay, cache_levels
 from quorumlog.util.clock import SIGNAL_SECONDS
 from quorumlog.util.durations import Timeout, limit
 from quorumlog.util.locks import Latch, check_uninterrupted
 from quorumlog.util.process import PROCESS, check_process, uses_gevent
+from quorumlog.util.threads import LOOP_THREAD_NAME
 
 BLOCKED_SECONDS = 2.0
 
@@ -45,23 +45,22 @@ class Portal:
         self._ended = False
         self._calls: set[_Call[Any]] = set()
         new_loop = _loop_factory()
-        cache_levels()
-        self._thread = threading.Thread(target=self._main, args=(new_loop,), name="quorumlog", daemon=True)
+        guard_logging()
+        self._thread = threading.Thread(target=self._main, args=(new_loop,), name=LOOP_THREAD_NAME, daemon=True)
         self._thread.start()
         self._started.wait(None)
         if self._start_error is not None:
             raise self._start_error
 
     def _main(self, new_loop: Callable[[], asyncio.AbstractEventLoop]) -> None:
-        with contextlib.closing(LogRelay()):
-            try:
-                self.loop = new_loop()  # this logs, so it must not run in the calling thread
-            except OSError as error:
-                self._start_error = error
-                return
-            finally:
-                self._started.open()
-            self._run()
+        try:
+            self.loop = new_loop()  # this logs, so it must not run in the calling thread
+        except OSError as error:
+            self._start_error = error
+            return
+        finally:
+            self._started.open()
+        self._run()
         self._on_ended()
 
     def _run(self) -> None:
@@ -167,6 +166,7 @@ class Portal:
             return
         self.hand_over(self._stop)
         self._wait_while_running(self._join)
+        drain_log()
 
     def _join(self, seconds: float) -> bool:
         self._thread.join(seconds)

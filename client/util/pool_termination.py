@@ -5,6 +5,7 @@ waiting in a C call, or the signal may come just before it waits for its next ta
 watcher thread learns of the signal through the wakeup fd, and ends the process if the handler does not.
 """
 
+import ctypes
 import os
 import signal
 import threading
@@ -28,7 +29,6 @@ _CALLBACKS: dict[str, object] = {}  # ctypes frees a callback that nothing refer
 def watch_pool_termination() -> None:
     """In a pool's worker, handle SIGTERM unless the program does. Any thread may call this."""
     if "PoolWorker" in worker_name() and not _install():
-        import ctypes
 
         def install(_: int | None) -> int:
             _install()

@@ -7,6 +7,7 @@ finds nothing left to stop does what it would have done without this module.
 
 import _thread
 import asyncio
+import ctypes
 import os
 import signal
 import threading
@@ -20,6 +21,7 @@ from types import FrameType
 from typing import Any, Literal, Self
 
 from quorumlog.util.clock import monotonic, sleep
+from quorumlog.util.lazy_imports import finish_imports
 from quorumlog.util.threads import running_loop
 
 REPEAT_SECONDS = 0.2
@@ -44,6 +46,7 @@ class StopRequest:
 
     def register(self) -> Self:
         """Does nothing outside the main thread. Only a command overrides an ignored signal."""
+        finish_imports()
         with suppress(ValueError):
             for number in self.numbers:
                 if (current := signal.getsignal(number)) not in (SIG_IGN, None) or self.kind == "command":
@@ -205,8 +208,6 @@ def _restore() -> None:
 
 def _let_sigterm_kill() -> None:
     """A second SIGTERM must also end a long C call, during which Python runs no handler and cannot remove one."""
-    import ctypes
-
     sleep(REPEAT_SECONDS)
     if _sigterm_would_kill() and not _is_needed(SIGTERM):
         ctypes.pythonapi.PyOS_setsig(SIGTERM, None)

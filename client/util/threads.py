@@ -6,6 +6,11 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import copy_context
 
+LOOP_THREAD_NAME = "quorumlog"
+"""Of the thread that runs a blocking client's event loop."""
+CALL_THREAD_NAME = "quorumlog-call"
+"""Of the threads of `in_thread`."""
+
 
 def running_loop() -> asyncio.AbstractEventLoop | None:
     """The event loop that runs in this thread, if any."""
@@ -30,7 +35,7 @@ async def in_thread[T](function: Callable[[], T]) -> T:
             returned.set_exception(error)
 
     try:
-        threading.Thread(target=copy_context().run, args=(run,), name="quorumlog-call", daemon=True).start()
+        threading.Thread(target=copy_context().run, args=(run,), name=CALL_THREAD_NAME, daemon=True).start()
     except RuntimeError:  # no thread starts while Python finalizes
         return function()
     return await asyncio.wrap_future(returned)

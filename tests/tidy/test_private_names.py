@@ -63,6 +63,7 @@ STANDARD_LIBRARY = {
     "asyncio:StreamReader": "_waiter",
     "logging": "_handlerList _STYLES",
     "logging:Formatter": "_fmt",
+    "logging:Logger": "_cache",
     "logging.handlers:WatchedFileHandler": "_open _statstream",
     "ssl:SSLObject": "_sslobj",
     "_socket": "inet_ntop",
