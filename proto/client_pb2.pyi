@@ -105,6 +105,8 @@ class _ErrorCodeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorCode.V
     QUEUE_EXISTS: _ErrorCode.ValueType  # 91
     QUEUE_FULL: _ErrorCode.ValueType  # 92
     """`room` says how many messages would still fit"""
+    KEY_OUT_OF_ORDER: _ErrorCode.ValueType  # 93
+    """a key still has messages in another partition of a queue that is ordered by key"""
     INVALID_TRANSACTION_STATE: _ErrorCode.ValueType  # 100
     """a write outside a transaction, or a commit or abort that contradicts an earlier one"""
     TRANSACTION_ABORTED: _ErrorCode.ValueType  # 101
@@ -188,6 +190,8 @@ UNKNOWN_QUEUE: ErrorCode.ValueType  # 90
 QUEUE_EXISTS: ErrorCode.ValueType  # 91
 QUEUE_FULL: ErrorCode.ValueType  # 92
 """`room` says how many messages would still fit"""
+KEY_OUT_OF_ORDER: ErrorCode.ValueType  # 93
+"""a key still has messages in another partition of a queue that is ordered by key"""
 INVALID_TRANSACTION_STATE: ErrorCode.ValueType  # 100
 """a write outside a transaction, or a commit or abort that contradicts an earlier one"""
 TRANSACTION_ABORTED: ErrorCode.ValueType  # 101
@@ -5713,6 +5717,7 @@ class Queue(_message.Message):
     IMPLICIT_DEAD_LETTERS_FIELD_NUMBER: _builtins.int
     DROPS_EXHAUSTED_FIELD_NUMBER: _builtins.int
     LETTERS_OF_FIELD_NUMBER: _builtins.int
+    KEY_PLACEMENT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     queue_id: _builtins.int
     """never reused"""
@@ -5756,6 +5761,10 @@ class Queue(_message.Message):
     def letters_of(self) -> Global___LetterSource:
         """set if this is an implicit dead-letter queue"""
 
+    @_builtins.property
+    def key_placement(self) -> Global___KeyPlacement:
+        """kept by the nodes; the same for all queues of a topic that have one"""
+
     def __init__(
         self,
         *,
@@ -5779,14 +5788,89 @@ class Queue(_message.Message):
         implicit_dead_letters: _builtins.bool = ...,
         drops_exhausted: _builtins.bool = ...,
         letters_of: Global___LetterSource | None = ...,
+        key_placement: Global___KeyPlacement | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["letters_of", b"letters_of", "policy", b"policy"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["key_placement", b"key_placement", "letters_of", b"letters_of", "policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_administrator", b"by_administrator", "creator", b"creator", "drops_exhausted", b"drops_exhausted", "first_tags", b"first_tags", "group", b"group", "group_type", b"group_type", "implicit_dead_letters", b"implicit_dead_letters", "keeps_restored", b"keeps_restored", "letters_of", b"letters_of", "maker", b"maker", "maker_only_creates", b"maker_only_creates", "name", b"name", "owns_topic", b"owns_topic", "policy", b"policy", "queue_id", b"queue_id", "start_offsets", b"start_offsets", "tags_version", b"tags_version", "temporary", b"temporary", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_administrator", b"by_administrator", "creator", b"creator", "drops_exhausted", b"drops_exhausted", "first_tags", b"first_tags", "group", b"group", "group_type", b"group_type", "implicit_dead_letters", b"implicit_dead_letters", "keeps_restored", b"keeps_restored", "key_placement", b"key_placement", "letters_of", b"letters_of", "maker", b"maker", "maker_only_creates", b"maker_only_creates", "name", b"name", "owns_topic", b"owns_topic", "policy", b"policy", "queue_id", b"queue_id", "start_offsets", b"start_offsets", "tags_version", b"tags_version", "temporary", b"temporary", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Queue: _TypeAlias = Queue  # noqa: Y015
+
+@_typing.final
+class KeyPlacement(_message.Message):
+    """Whether one hash has chosen the partitions of all keys that wait in a queue that is ordered by key."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _State:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _StateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[KeyPlacement._State.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        UNKNOWN: KeyPlacement._State.ValueType  # 0
+        """`hash` is only the last one that was expected"""
+        EXPECTED: KeyPlacement._State.ValueType  # 1
+        """new keys follow `hash`"""
+        PROVEN: KeyPlacement._State.ValueType  # 2
+        """all waiting keys do"""
+
+    class State(_State, metaclass=_StateEnumTypeWrapper): ...
+    UNKNOWN: KeyPlacement.State.ValueType  # 0
+    """`hash` is only the last one that was expected"""
+    EXPECTED: KeyPlacement.State.ValueType  # 1
+    """new keys follow `hash`"""
+    PROVEN: KeyPlacement.State.ValueType  # 2
+    """all waiting keys do"""
+
+    class _Hash:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _HashEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[KeyPlacement._Hash.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        MURMUR2: KeyPlacement._Hash.ValueType  # 0
+        """quorumlog's clients, and Kafka's for Java"""
+        CRC32: KeyPlacement._Hash.ValueType  # 1
+        """librdkafka"""
+        FNV1A: KeyPlacement._Hash.ValueType  # 2
+        """Sarama"""
+
+    class Hash(_Hash, metaclass=_HashEnumTypeWrapper): ...
+    MURMUR2: KeyPlacement.Hash.ValueType  # 0
+    """quorumlog's clients, and Kafka's for Java"""
+    CRC32: KeyPlacement.Hash.ValueType  # 1
+    """librdkafka"""
+    FNV1A: KeyPlacement.Hash.ValueType  # 2
+    """Sarama"""
+
+    STATE_FIELD_NUMBER: _builtins.int
+    HASH_FIELD_NUMBER: _builtins.int
+    PARTITIONS_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    state: Global___KeyPlacement.State.ValueType
+    hash: Global___KeyPlacement.Hash.ValueType
+    partitions: _builtins.int
+    """with another partition count, the state is UNKNOWN"""
+    version: _builtins.int
+    """of the cluster metadata; tells it from an earlier, equal placement"""
+    def __init__(
+        self,
+        *,
+        state: Global___KeyPlacement.State.ValueType = ...,
+        hash: Global___KeyPlacement.Hash.ValueType = ...,
+        partitions: _builtins.int = ...,
+        version: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hash", b"hash", "partitions", b"partitions", "state", b"state", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeyPlacement: _TypeAlias = KeyPlacement  # noqa: Y015
 
 @_typing.final
 class LetterSource(_message.Message):

@@ -216,6 +216,13 @@ _ROWS: Final = (
         "send again later, add workers, or raise the limit: quorumlog queue alter",
     ),
     _kind(
+        pb.KEY_OUT_OF_ORDER,
+        "FAILED_PRECONDITION",
+        _NOT,
+        "give all producers one partitioner (for librdkafka: partitioner=murmur2_random); after changing it or adding "
+        "partitions, send again once the queue has settled the earlier messages",
+    ),
+    _kind(
         pb.INVALID_TRANSACTION_STATE,
         "FAILED_PRECONDITION",
         _NOT,

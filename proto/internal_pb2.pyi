@@ -6148,6 +6148,110 @@ class KeepLettersRequest(_message.Message):
 Global___KeepLettersRequest: _TypeAlias = KeepLettersRequest  # noqa: Y015
 
 @_typing.final
+class PlaceKeysRequest(_message.Message):
+    """Asks the leader of __cluster to change the KeyPlacement of a topic's queues."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
+    REPLACES_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    HASH_FIELD_NUMBER: _builtins.int
+    topic_id: _builtins.bytes
+    state: _client_pb2.KeyPlacement.State.ValueType
+    hash: _client_pb2.KeyPlacement.Hash.ValueType
+    @_builtins.property
+    def replaces(self) -> _client_pb2.KeyPlacement:
+        """if the topic has another one, nothing changes"""
+
+    def __init__(
+        self,
+        *,
+        topic_id: _builtins.bytes = ...,
+        replaces: _client_pb2.KeyPlacement | None = ...,
+        state: _client_pb2.KeyPlacement.State.ValueType = ...,
+        hash: _client_pb2.KeyPlacement.Hash.ValueType = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["replaces", b"replaces"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hash", b"hash", "replaces", b"replaces", "state", b"state", "topic_id", b"topic_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PlaceKeysRequest: _TypeAlias = PlaceKeysRequest  # noqa: Y015
+
+@_typing.final
+class WaitingKeysQuery(_message.Message):
+    """Asks a partition's leader which keys may wait there for a queue that is ordered by key. Keys are given as hashes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_ID_FIELD_NUMBER: _builtins.int
+    CATALOGUE_VERSION_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    LIST_FROM_FIELD_NUMBER: _builtins.int
+    group_id: _builtins.int
+    catalogue_version: _builtins.int
+    """the leader, and each later one, must know the metadata up to this version"""
+    list_from: _builtins.int
+    """instead of `keys`: asks for the latest keys from this offset on"""
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        group_id: _builtins.int = ...,
+        catalogue_version: _builtins.int = ...,
+        keys: _abc.Iterable[_builtins.int] | None = ...,
+        list_from: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_list_from", b"_list_from", "list_from", b"list_from"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_list_from", b"_list_from", "catalogue_version", b"catalogue_version", "group_id", b"group_id", "keys", b"keys", "list_from", b"list_from"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__list_from: _TypeAlias = _typing.Literal["list_from"]  # noqa: Y015
+    _WhichOneofArgType__list_from: _TypeAlias = _typing.Literal["_list_from", b"_list_from"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__list_from) -> _WhichOneofReturnType__list_from | None: ...
+
+Global___WaitingKeysQuery: _TypeAlias = WaitingKeysQuery  # noqa: Y015
+
+@_typing.final
+class WaitingKeysAnswer(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ERROR_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    FITTING_FIELD_NUMBER: _builtins.int
+    UNREAD_BY_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def error(self) -> _client_pb2.Error: ...
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def fitting(self) -> _containers.RepeatedScalarFieldContainer[_client_pb2.KeyPlacement.Hash.ValueType]:
+        """those that fit all waiting keys, and the recent writes"""
+
+    @_builtins.property
+    def unread_by(self) -> _containers.RepeatedScalarFieldContainer[_client_pb2.KeyPlacement.Hash.ValueType]:
+        """more keys wait than were read; these hashes fit the others"""
+
+    def __init__(
+        self,
+        *,
+        error: _client_pb2.Error | None = ...,
+        keys: _abc.Iterable[_builtins.int] | None = ...,
+        fitting: _abc.Iterable[_client_pb2.KeyPlacement.Hash.ValueType] | None = ...,
+        unread_by: _abc.Iterable[_client_pb2.KeyPlacement.Hash.ValueType] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "fitting", b"fitting", "keys", b"keys", "unread_by", b"unread_by"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WaitingKeysAnswer: _TypeAlias = WaitingKeysAnswer  # noqa: Y015
+
+@_typing.final
 class ShareGroupRequest(_message.Message):
     """For the leader of __cluster: changes a group's configs, or with `topic_id` starts it on that topic."""
 

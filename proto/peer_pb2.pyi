@@ -592,6 +592,8 @@ class Forwarded(_message.Message):
     LOG_ENDS_FIELD_NUMBER: _builtins.int
     START_QUERY_FIELD_NUMBER: _builtins.int
     START_ANSWER_FIELD_NUMBER: _builtins.int
+    WAITING_KEYS_QUERY_FIELD_NUMBER: _builtins.int
+    WAITING_KEYS_ANSWER_FIELD_NUMBER: _builtins.int
     DELETION_REPORT_FIELD_NUMBER: _builtins.int
     DELETION_REPORT_ANSWER_FIELD_NUMBER: _builtins.int
     KEY_QUERY_FIELD_NUMBER: _builtins.int
@@ -653,6 +655,10 @@ class Forwarded(_message.Message):
     """internal.StartQuery, for the partition's leader"""
     start_answer: _builtins.bytes
     """internal.StartAnswer"""
+    waiting_keys_query: _builtins.bytes
+    """internal.WaitingKeysQuery, for the partition's leader"""
+    waiting_keys_answer: _builtins.bytes
+    """internal.WaitingKeysAnswer"""
     deletion_report: _builtins.bytes
     """internal.DeletionReport, for a coordinator"""
     deletion_report_answer: _builtins.bytes
@@ -741,6 +747,8 @@ class Forwarded(_message.Message):
         log_ends: _builtins.bytes = ...,
         start_query: _builtins.bytes = ...,
         start_answer: _builtins.bytes = ...,
+        waiting_keys_query: _builtins.bytes = ...,
+        waiting_keys_answer: _builtins.bytes = ...,
         deletion_report: _builtins.bytes = ...,
         deletion_report_answer: _builtins.bytes = ...,
         key_query: _builtins.bytes = ...,
@@ -756,9 +764,9 @@ class Forwarded(_message.Message):
         lag_report: Global___LagReport | None = ...,
         lag_confirmed: Global___LagReport | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "archive_query", b"archive_query", "archive_report", b"archive_report", "deletion", b"deletion", "deletion_report", b"deletion_report", "deletion_report_answer", b"deletion_report_answer", "deletions", b"deletions", "drain", b"drain", "drained", b"drained", "held_bytes", b"held_bytes", "is_member", b"is_member", "key_answer", b"key_answer", "key_query", b"key_query", "keys", b"keys", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leadership", b"leadership", "log_ends", b"log_ends", "log_ends_query", b"log_ends_query", "loss_answer", b"loss_answer", "loss_query", b"loss_query", "losses", b"losses", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "readers", b"readers", "readers_answer", b"readers_answer", "readers_query", b"readers_query", "redrive", b"redrive", "release_group", b"release_group", "release_group_answer", b"release_group_answer", "releases", b"releases", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "space", b"space", "space_query", b"space_query", "space_report", b"space_report", "start_answer", b"start_answer", "start_query", b"start_query", "starts", b"starts", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "archive_query", b"archive_query", "archive_report", b"archive_report", "deletion", b"deletion", "deletion_report", b"deletion_report", "deletion_report_answer", b"deletion_report_answer", "deletions", b"deletions", "drain", b"drain", "drained", b"drained", "held_bytes", b"held_bytes", "is_member", b"is_member", "key_answer", b"key_answer", "key_query", b"key_query", "keys", b"keys", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leadership", b"leadership", "log_ends", b"log_ends", "log_ends_query", b"log_ends_query", "loss_answer", b"loss_answer", "loss_query", b"loss_query", "losses", b"losses", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "readers", b"readers", "readers_answer", b"readers_answer", "readers_query", b"readers_query", "redrive", b"redrive", "release_group", b"release_group", "release_group_answer", b"release_group_answer", "releases", b"releases", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "space", b"space", "space_query", b"space_query", "space_report", b"space_report", "start_answer", b"start_answer", "start_query", b"start_query", "starts", b"starts", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transfer", b"transfer", "transferred", b"transferred", "waiting_keys", b"waiting_keys", "waiting_keys_answer", b"waiting_keys_answer", "waiting_keys_query", b"waiting_keys_query"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "archive_query", b"archive_query", "archive_report", b"archive_report", "command", b"command", "correlation_id", b"correlation_id", "deletion", b"deletion", "deletion_report", b"deletion_report", "deletion_report_answer", b"deletion_report_answer", "deletions", b"deletions", "drain", b"drain", "drained", b"drained", "held_bytes", b"held_bytes", "is_member", b"is_member", "key_answer", b"key_answer", "key_query", b"key_query", "keys", b"keys", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leader_of", b"leader_of", "leader_term", b"leader_term", "leadership", b"leadership", "log_ends", b"log_ends", "log_ends_query", b"log_ends_query", "loss_answer", b"loss_answer", "loss_query", b"loss_query", "losses", b"losses", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "readers", b"readers", "readers_answer", b"readers_answer", "readers_query", b"readers_query", "redrive", b"redrive", "release_group", b"release_group", "release_group_answer", b"release_group_answer", "releases", b"releases", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "space", b"space", "space_query", b"space_query", "space_report", b"space_report", "spilled_bytes", b"spilled_bytes", "start_answer", b"start_answer", "start_query", b"start_query", "starts", b"starts", "stored_bytes", b"stored_bytes", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transaction", b"transaction", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "archive_query", b"archive_query", "archive_report", b"archive_report", "command", b"command", "correlation_id", b"correlation_id", "deletion", b"deletion", "deletion_report", b"deletion_report", "deletion_report_answer", b"deletion_report_answer", "deletions", b"deletions", "drain", b"drain", "drained", b"drained", "held_bytes", b"held_bytes", "is_member", b"is_member", "key_answer", b"key_answer", "key_query", b"key_query", "keys", b"keys", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leader_of", b"leader_of", "leader_term", b"leader_term", "leadership", b"leadership", "log_ends", b"log_ends", "log_ends_query", b"log_ends_query", "loss_answer", b"loss_answer", "loss_query", b"loss_query", "losses", b"losses", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "readers", b"readers", "readers_answer", b"readers_answer", "readers_query", b"readers_query", "redrive", b"redrive", "release_group", b"release_group", "release_group_answer", b"release_group_answer", "releases", b"releases", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "space", b"space", "space_query", b"space_query", "space_report", b"space_report", "spilled_bytes", b"spilled_bytes", "start_answer", b"start_answer", "start_query", b"start_query", "starts", b"starts", "stored_bytes", b"stored_bytes", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transaction", b"transaction", "transfer", b"transfer", "transferred", b"transferred", "waiting_keys", b"waiting_keys", "waiting_keys_answer", b"waiting_keys_answer", "waiting_keys_query", b"waiting_keys_query"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_archive: _TypeAlias = _typing.Literal["archive_query", "archive_report"]  # noqa: Y015
     _WhichOneofArgType_archive: _TypeAlias = _typing.Literal["archive", b"archive"]  # noqa: Y015
@@ -790,6 +798,8 @@ class Forwarded(_message.Message):
     _WhichOneofArgType_starts: _TypeAlias = _typing.Literal["starts", b"starts"]  # noqa: Y015
     _WhichOneofReturnType_stream_members: _TypeAlias = _typing.Literal["stream_member", "stream_member_answer"]  # noqa: Y015
     _WhichOneofArgType_stream_members: _TypeAlias = _typing.Literal["stream_members", b"stream_members"]  # noqa: Y015
+    _WhichOneofReturnType_waiting_keys: _TypeAlias = _typing.Literal["waiting_keys_query", "waiting_keys_answer"]  # noqa: Y015
+    _WhichOneofArgType_waiting_keys: _TypeAlias = _typing.Literal["waiting_keys", b"waiting_keys"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_archive) -> _WhichOneofReturnType_archive | None: ...
     @_typing.overload
@@ -820,6 +830,8 @@ class Forwarded(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType_starts) -> _WhichOneofReturnType_starts | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_stream_members) -> _WhichOneofReturnType_stream_members | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_waiting_keys) -> _WhichOneofReturnType_waiting_keys | None: ...
 
 Global___Forwarded: _TypeAlias = Forwarded  # noqa: Y015
 
@@ -1062,6 +1074,8 @@ class AdminRequest(_message.Message):
         """internal.ShareGroupRequest; from level 9"""
         KEEP_LETTERS: AdminRequest._Kind.ValueType  # 81
         """internal.KeepLettersRequest; from level 14"""
+        PLACE_KEYS: AdminRequest._Kind.ValueType  # 82
+        """internal.PlaceKeysRequest; from level 15"""
         ALTER_SECURITY: AdminRequest._Kind.ValueType  # 90
         """internal.SecurityRequest; from level 10"""
 
@@ -1086,6 +1100,8 @@ class AdminRequest(_message.Message):
     """internal.ShareGroupRequest; from level 9"""
     KEEP_LETTERS: AdminRequest.Kind.ValueType  # 81
     """internal.KeepLettersRequest; from level 14"""
+    PLACE_KEYS: AdminRequest.Kind.ValueType  # 82
+    """internal.PlaceKeysRequest; from level 15"""
     ALTER_SECURITY: AdminRequest.Kind.ValueType  # 90
     """internal.SecurityRequest; from level 10"""
 

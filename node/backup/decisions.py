@@ -94,6 +94,7 @@ def _topic(catalogue: CatalogueState, backup_id: bytes, wanted: ImportTopic, pla
             return make_error(pb.QUEUE_EXISTS, f"queue {queue.name!r} already exists")
         queue.topic = topic.name
         queue.topic_id = topic.topic_id
+        queue.ClearField("key_placement")  # the partitions were saved at other moments than the metadata
         if not queue.queue_id:
             queue.policy.CopyFrom(with_defaults(queue.name, queue.policy))
         if not queue.queue_id or queue.queue_id in taken:

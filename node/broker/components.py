@@ -65,6 +65,8 @@ from quorumlog.node.broker.produce.publishing import PublishHandler
 from quorumlog.node.broker.produce.receipt_expiry import ReceiptExpiry
 from quorumlog.node.broker.queues.admin import QueueAdminHandler
 from quorumlog.node.broker.queues.deletion import QueueDrainer
+from quorumlog.node.broker.queues.key_census import KeyCensus
+from quorumlog.node.broker.queues.key_gate import QueueKeyGate
 from quorumlog.node.broker.queues.key_order import refuse_backlog
 from quorumlog.node.broker.queues.letter_routes import LetterRoutes
 from quorumlog.node.broker.queues.redrive import RedriveHandler
@@ -197,6 +199,8 @@ class Components:
         self.queue_admin = QueueAdminHandler(context, self.admin.place_topic)
         self.queues = add(QueuesHandler(context, LetterRoutes(context, self.internal_producer, self.queue_admin)))
         QueueDrainer(context, self.queues)
+        self.key_census = add(KeyCensus(context, opened.storage))
+        QueueKeyGate(context, self.key_census, self.queue_admin)
         self.redrives = RedriveHandler(context, self.queues, self.internal_producer)
         positions = PositionCalls(context, self.offsets, self.queues)
         context.registry.before_more_partitions = partial(refuse_backlog, positions.ask)

@@ -43,6 +43,8 @@ class FeatureLevel(IntEnum):
     """The leader decides a change of single SCRAM mechanisms, and records a first one that a second may follow."""
     DISOWNING = 15
     """The routes and timers of a deleted user are told from those of a later user of that name."""
+    KEY_PLACEMENTS = 15
+    """A queue that is ordered by key stores which hash places its keys, and leaders ask each other which keys wait."""
 
 
 NEWEST: Final = max(FeatureLevel)

@@ -14,6 +14,7 @@ from quorumlog.common.mqtt_shares import is_share_queue
 from quorumlog.common.queues.rates import RATE_FORM, per_second
 from quorumlog.node.metadata.changes import stale_edit
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
+from quorumlog.node.metadata.key_placement import place_new_queue
 from quorumlog.node.metadata.mqtt_topics import refuse_share
 from quorumlog.node.metadata.permissions import permits, refusal, topic_need
 from quorumlog.node.metadata.state import NAMES_COMPARED_MAX, CatalogueState
@@ -91,7 +92,10 @@ def create_queue(
         return make_error(pb.QUEUE_EXISTS, f"queue {request.name!r} already exists")
     change = ChangeQueues(catalogue_version=catalogue.catalogue_version)
     error = _add(catalogue, change, request, place) or _check_delivery_limits(catalogue, change)
-    return error or add_dead_letters(catalogue, change, place) or within_limits(catalogue, change, declared)
+    if error := error or add_dead_letters(catalogue, change, place):
+        return error
+    place_new_queue(catalogue, change)
+    return within_limits(catalogue, change, declared)
 
 
 def alter_queue(catalogue: CatalogueState, request: pb.AlterQueueRequest, place: PlaceTopic) -> Decision:

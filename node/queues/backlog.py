@@ -7,11 +7,11 @@ about queues, and one batch may mix priorities.
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from copy import copy
-from hashlib import blake2b
 from typing import Final
 
 from quorumlog.node.metadata.queues import key_filters
 from quorumlog.node.queues.key_scan import KeyMatches
+from quorumlog.node.queues.keys import hash_of_key
 from quorumlog.node.queues.log import NO_RECORD, RUN_BYTES, BatchedLog, QueueLog, Row, next_reach
 from quorumlog.node.queues.priorities.backlog import PriorityBacklog
 from quorumlog.node.queues.priorities.index import PriorityIndex
@@ -208,7 +208,7 @@ class Backlogs:
         (priority, ttl_ms) = options
         key_hash = 0
         if self._ordered and record.HasField("key"):
-            key_hash = _hash_of(record.key)
+            key_hash = hash_of_key(record.key)
         return QueueMessage(offset, priority, len(record.value), appended_ms, ttl_ms, key_hash)
 
     def skip_unmatched(self) -> None:
@@ -441,7 +441,7 @@ class Backlogs:
                 return
             if self._ordered and (not (key := record.key) or key != last_key):
                 last_key = key
-                key_hash = _hash_of(key) if key or record.HasField("key") else 0
+                key_hash = hash_of_key(key) if key or record.HasField("key") else 0
             yield QueueMessage(offset, priority, len(record.value), appended_ms, options[1], key_hash), record
 
     def take_all(self, backlog: PriorityBacklog, messages: list[QueueMessage]) -> None:
@@ -541,10 +541,6 @@ class Backlogs:
                 tally = stored.tallies[block := one.changed_tallies.pop()]
                 tally.count, tally.size_bytes = one.tallies.get(block, _EMPTY)
         self._changed.clear()
-
-
-def _hash_of(key: bytes) -> int:
-    return int.from_bytes(blake2b(key, digest_size=8).digest()) | 1
 
 
 def _number(name: str, text: bytes, default: int) -> int:

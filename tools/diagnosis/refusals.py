@@ -28,6 +28,7 @@ _FIXES: Final = {
     "TOO_LARGE": "send less at once, or raise the topic's max.message.bytes, or the setting that the message names",
     "THROTTLED": "the node is busy, and the client may retry; see the findings about nodes",
     "QUEUE_FULL": "add workers, or raise the queue's limit: quorumlog queue alter",
+    "KEY_OUT_OF_ORDER": "give all producers of the topic one partitioner; for librdkafka: partitioner=murmur2_random",
     "STORAGE": "check the nodes' disks",
     "UNIMPLEMENTED": "connect it to client_address, with a client that is no newer than the nodes",
 }

@@ -26,6 +26,8 @@ from quorumlog.proto.amqp_headers import ENVELOPE
 from quorumlog.util.clock import monotonic
 
 TIMEOUT_SECONDS = 30.0
+_QUEUE_REFUSALS = ("QUEUE_FULL", "KEY_OUT_OF_ORDER")
+"""A partition refuses these rows until its queue has gone on."""
 _CLOSE_SECONDS = 1.0
 _DECLARE_HINT = "start a worker that declares this AMQP queue; creating the topic by hand would prevent that"
 _CLUSTER_BEHIND = (
@@ -181,7 +183,7 @@ class Publisher:
         self, error: QuorumlogError, rows: list[Row], futures: dict[int, SendFuture], delivery: Delivery
     ) -> dict[int, QuorumlogError]:
         """Return the rows that have aborted a transaction, and those that would abort the next for the same reason."""
-        if not isinstance(error, DeliveryFailed) or error.code not in ("QUEUE_FULL", "RECORD_TOO_LARGE"):
+        if not isinstance(error, DeliveryFailed) or error.code not in (*_QUEUE_REFUSALS, "RECORD_TOO_LARGE"):
             return await self._probe_topics(rows, delivery)
         first = error.batches[0]
         rows = [row for row in rows if row.topic == first.topic and row.number in futures]
@@ -190,7 +192,7 @@ class Publisher:
             for row in rows
             if isinstance(failure := futures[row.number].exception(0), DeliveryFailed)
         }
-        if error.code == "QUEUE_FULL":
+        if error.code in _QUEUE_REFUSALS:
             if len((await self._client._cluster.topic(first.topic, TIMEOUT_SECONDS)).leaders) == 1:
                 delivery.closed_topics.add(first.topic)
             # Earlier rows have failed only with the transaction, and may fit.

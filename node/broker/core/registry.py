@@ -1,7 +1,7 @@
 """Callbacks that services register at creation, so that lower layers can call a service without importing it."""
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 from quorumlog.node.broker.core.leader import Done, LeaderTerm
 from quorumlog.node.broker.core.outcomes import WriteOutcome
@@ -26,6 +26,27 @@ BeforeGrowth = Callable[[Topic, Sequence[pb.Queue]], Awaitable[pb.Error | None]]
 MakeRoom = Callable[[Sequence[pb.Queue]], Awaitable[bool]]
 
 
+class KeyVerdict(NamedTuple):
+    """What becomes of a write that a `KeyGate` has held."""
+
+    refusal: pb.Error | None = None
+    """None if it may be appended, which must then happen at once."""
+    keys: Collection[bytes] = ()
+    """With KEY_OUT_OF_ORDER: the keys that are refused."""
+
+
+class KeyGate:
+    """Holds writes back while their keys are checked. This one holds none; see `queues/key_gate.py`."""
+
+    def guards(self, leader: LeaderTerm, topic: Topic) -> bool:
+        """Whether the partition's writes must be offered to `holds`. This spares the others decoding their keys."""
+        return False
+
+    def holds(self, leader: LeaderTerm, keys: Iterable[bytes | None], resume: Callable[[KeyVerdict], None]) -> bool:
+        """Whether a write must wait. If so, `resume` is called later, in the order of arrival."""
+        return False
+
+
 class Registry:
     """Callbacks that services register. Receivers of peer messages register with `Mailbox` instead."""
 
@@ -45,6 +66,8 @@ class Registry:
         """Checks that may close a topic to a write, whatever its batch holds. Each costs every batch a call."""
         self.produce_checks: list[Callable[[Found, pb.RecordBatch], pb.Error | None]] = []
         """Checks that may refuse a batch just before it is appended."""
+        self.key_gate = KeyGate()
+        """Each batch passes it before it is judged, and each timer before it fires."""
         self.batch_stores: dict[str, BatchStore] = {}
         """Handlers for batches that become visible later, such as delayed ones, by `PartitionBatch` field name."""
         self.dead_letter_routes: list[Callable[[pb.Queue, int], Route | None]] = []

@@ -36,8 +36,9 @@ class BatchWrite:
     """One batch of a produce request, on its way through the stages. It is answered exactly once."""
 
     __slots__ = (
-        "_correlation_id", "_position", "_reply", "arrived_at", "found", "is_answered", "leader", "may_have_headers",
-        "options", "prepared", "refuse", "request", "tells_time", "timer", "timestamp_error", "uses_disk_reserve",
+        "_correlation_id", "_position", "_reply", "arrived_at", "found", "is_answered", "key_error", "leader",
+        "may_have_headers", "options", "prepared", "refuse", "request", "tells_time", "timer", "timestamp_error",
+        "uses_disk_reserve",
     )  # fmt: skip
 
     found: Found
@@ -71,6 +72,8 @@ class BatchWrite:
         self.tells_time = False
         """Whether the result has the append time, because the records get that as their timestamp."""
         self.may_have_headers = True
+        self.key_error: client_pb2.Error | None = None
+        """The refusal of the key gate. Like `timestamp_error`, it counts only for a new batch."""
         self.timer: Timer | None = None
         """Calls `time_out`."""
         self.refuse: Callable[[], None] | None = None

@@ -5,6 +5,8 @@ from functools import partial
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.outcomes import Answered, Redirect, Refuse, RefuseIfLeader, WriteOutcome
 from quorumlog.node.broker.core.peers.routing import Found
+from quorumlog.node.broker.core.registry import KeyVerdict
+from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.broker.leadership.controlled_shutdown import ControlledShutdown
 from quorumlog.node.broker.produce.append import Appender, Reply
 from quorumlog.node.broker.produce.batch_write import BatchWrite, HeaderCheck, WriteOptions
@@ -13,6 +15,7 @@ from quorumlog.node.broker.produce.redirects import Redirects
 from quorumlog.node.broker.produce.stages import PRESSURE_MAX, WriteStages, throttled
 from quorumlog.node.replica.replica import Replica
 from quorumlog.proto import client_pb2
+from quorumlog.proto.batch import open_batch
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import Receipt
 
@@ -25,6 +28,8 @@ class ProduceHandler:
         self._clock = context.clock
         self._timers = context.timers
         self._gate = context.gate
+        self._registry = context.registry
+        self._containment = context.containment
         self._timeout_seconds = context.config.produce_timeout_seconds
         self._appender = appender
         self._stages = WriteStages(context, appender, shutdown)
@@ -81,7 +86,38 @@ class ProduceHandler:
             return
         write.found = found
         stages = self._stages
-        outcome = stages.admit(write) or stages.prepare(write) or stages.judge(write) or stages.store(write)
+        outcome = stages.admit(write) or stages.prepare(write)
+        if outcome is None and self._registry.key_gate.guards(write.leader, found.topic) and self._is_held(write):
+            return
+        outcome = outcome or stages.judge(write) or stages.store(write)
+        if outcome is not None:
+            self._end(write, outcome)
+
+    def _is_held(self, write: BatchWrite) -> bool:
+        """Offer a write to the key gate. The keys of a delayed batch are checked only when it is due."""
+        keys = [] if write.request.HasField("delayed") else open_batch(write.prepared.batch, OPEN_LIMITS).keys
+        if not self._registry.key_gate.holds(write.leader, keys, partial(self._resume, write)):
+            return False
+        message = "the other partitions have not told in time which keys wait there"
+        write.refuse = partial(write.fail, make_error(client_pb2.TIMED_OUT, message, outcome=client_pb2.NOT_APPENDED))
+        return True
+
+    def _resume(self, write: BatchWrite, verdict: KeyVerdict) -> None:
+        """Go on with a write that the key gate has held. What has admitted it may have changed meanwhile."""
+        if write.is_answered:
+            return
+        write.refuse = None
+        stages = self._stages
+        if (denial := self._containment.refusal()) is not None:
+            outcome: WriteOutcome | None = Refuse(denial)
+        elif not write.leader.active:
+            outcome = Redirect()
+        elif verdict.refusal is not None and verdict.refusal.retriable:
+            outcome = Refuse(verdict.refusal)
+        else:
+            # The last letters of a deleted queue cannot wait, and would be lost.
+            write.key_error = None if Exempt.LENGTH in write.options.exempt else verdict.refusal
+            outcome = stages.admit(write) or stages.judge(write) or stages.store(write)
         if outcome is not None:
             self._end(write, outcome)
 

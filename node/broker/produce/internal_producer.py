@@ -427,7 +427,8 @@ class InternalProducer:
 
 def _is_about_some(error: pb.Error, writes: list[Write]) -> bool:
     """Whether a refusal may concern only some of the writes, so that the others are worth another batch."""
-    return error.code in DENIALS or (len(writes) > 1 and (error.code in RECORD_ERRORS or error.room > 0))
+    blames_some = error.code in RECORD_ERRORS or error.code == pb.KEY_OUT_OF_ORDER or error.room > 0
+    return error.code in DENIALS or (len(writes) > 1 and blames_some)
 
 
 def _errors_for(writes: list[Write], error: pb.Error | None) -> list[pb.Error | None]:

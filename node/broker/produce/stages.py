@@ -96,7 +96,7 @@ class WriteStages:
         return None
 
     def judge(self, write: BatchWrite) -> WriteOutcome | None:
-        """Does the batch follow on what its producer has written? Checks the transaction, sequence and timestamps."""
+        """Does the batch follow on what its producer has written? Checks transaction, sequence, timestamps and keys."""
         replica = write.leader.replica
         partition = replica.partition
         assert partition is not None
@@ -120,6 +120,8 @@ class WriteStages:
                 return RefuseIfLeader(too_many)
         if write.timestamp_error is not None:  # only now: the retry of an appended batch may have grown too old
             return RefuseIfLeader(write.timestamp_error)
+        if write.key_error is not None:
+            return RefuseIfLeader(write.key_error)
         return None
 
     def store(self, write: BatchWrite) -> WriteOutcome | None:

@@ -7,7 +7,7 @@ from quorumlog.node.broker.admin.forwarding import encoding, forward
 from quorumlog.node.broker.core.cluster.current_metadata import no_leader
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.registry import AdminReply
-from quorumlog.node.metadata import queues, share_groups
+from quorumlog.node.metadata import key_placement, queues, share_groups
 from quorumlog.node.metadata.changes import Decision
 from quorumlog.node.queues import exhausted_letters
 from quorumlog.node.util.tasks import Refused
@@ -16,7 +16,7 @@ from quorumlog.proto import internal_pb2
 from quorumlog.proto.peer_pb2 import AdminRequest
 
 QueueChange = pb.CreateQueueRequest | pb.AlterQueueRequest | pb.DeleteQueueRequest
-Change = QueueChange | internal_pb2.ShareGroupRequest | internal_pb2.KeepLettersRequest
+Change = QueueChange | internal_pb2.ShareGroupRequest | internal_pb2.KeepLettersRequest | internal_pb2.PlaceKeysRequest
 Reply = Callable[[pb.QueueResponse], None]
 
 REQUEST_TYPES: Final[dict[AdminRequest.Kind.ValueType, type[Change]]] = {
@@ -25,6 +25,7 @@ REQUEST_TYPES: Final[dict[AdminRequest.Kind.ValueType, type[Change]]] = {
     AdminRequest.DELETE_QUEUE: pb.DeleteQueueRequest,
     AdminRequest.SHARE_GROUP: internal_pb2.ShareGroupRequest,
     AdminRequest.KEEP_LETTERS: internal_pb2.KeepLettersRequest,
+    AdminRequest.PLACE_KEYS: internal_pb2.PlaceKeysRequest,
 }
 
 
@@ -71,6 +72,8 @@ class QueueAdminHandler:
             decision = share_groups.decide(self._catalogue, request, self._place)
         elif isinstance(request, internal_pb2.KeepLettersRequest):
             decision = exhausted_letters.decide(self._catalogue, request, self._place)
+        elif isinstance(request, internal_pb2.PlaceKeysRequest):
+            decision = key_placement.decide(self._catalogue, request)
         else:
             decision = queues.delete_queue(self._catalogue, request)
         if isinstance(decision, pb.Error):

@@ -15,6 +15,7 @@ from quorumlog.node.broker.produce.exemptions import Exempt, size_exemption, siz
 from quorumlog.node.broker.produce.internal_producer import InternalProducer
 from quorumlog.node.broker.queues.service import QueuesHandler
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
+from quorumlog.node.metadata.key_placement import redrive_partition
 from quorumlog.node.metadata.queues import no_queue
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.queues.dispatcher import Dispatcher
@@ -28,7 +29,6 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import queue_headers as names
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import MovedLetters
-from quorumlog.proto.murmur2 import partition_for_key
 
 RESEND_SECONDS: Final = (2.0,)
 TIMEOUT_SECONDS: Final = 20.0
@@ -96,19 +96,23 @@ class RedriveHandler:
             message = f"dead letters of {queue.name!r} cannot be redriven to {topic.name!r}"
             return make_error(pb.INVALID_REQUEST, message, hint="name another topic, or none")
         if request.to or queue.owns_topic:
-            return source, partial(self._copy, permit, topic, topic.topic_id == queue.topic_id)
+            return source, partial(self._copy, permit, queue, topic)
         return source, partial(self._reopen, permit, queue, topic)
 
-    def _copy(self, permit: Permit, topic: Topic, own: bool, letters: list[Letter]) -> None:
+    def _copy(self, permit: Permit, queue: pb.Queue, topic: Topic, letters: list[Letter]) -> None:
         def on_stored(moved: Moved, error: pb.Error | None) -> None:
             moved(error or True)
 
-        count = len(topic.partitions)
+        own = topic.topic_id == queue.topic_id
         for letter, moved, move in letters:
             (record := pb.Record()).CopyFrom(letter)
             del record.headers[:]
             record.headers.extend(one for one in letter.headers if not one.name.startswith(names.DEAD_PREFIX))
-            partition = partition_for_key(letter.key, count) if letter.HasField("key") else letter.offset % count
+            if letter.HasField("key"):
+                origin = _origin(letter, queue) if own else None
+                partition = redrive_partition(self._router.catalogue, topic, letter.key, origin[0] if origin else None)
+            else:
+                partition = letter.offset % len(topic.partitions)
             exempt = Exempt.STORED_BYTES | _exemption(letter, topic, own)
             done = partial(on_stored, moved)
             self._producer.send(topic.topic_id, partition, record, done, exempt, permit=permit, write_id=move)

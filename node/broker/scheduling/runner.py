@@ -13,6 +13,7 @@ from typing import Final
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import Done, LeaderTerm
+from quorumlog.node.broker.core.registry import KeyVerdict
 from quorumlog.node.broker.core.resources.batch_limits import BATCH_HEADERS_MAX
 from quorumlog.node.broker.core.resources.request_memory import UNLIMITED
 from quorumlog.node.broker.produce.append import Appender
@@ -44,6 +45,7 @@ All partitions have the same steps, so they also share syncs and packets.
 """
 RETRY_SECONDS: Final = 0.05
 FAILED_RETRY_SECONDS: Final = 10.0
+POSTPONE_SECONDS: Final = 1.0
 SLEEP_SECONDS_MAX: Final = 1.0
 """Due times are checked at least this often, because the wall clock may jump."""
 CHECK_INTERVAL_MS_MAX: Final = 30_000
@@ -74,6 +76,8 @@ class TimerRunner:
         """The uncommitted entries that store timers, by index."""
         self._failed: dict[int, float] = {}
         """Timers that cannot fire, and when to try again. They must not hold up the others."""
+        self._postponed_keys: dict[bytes, float] = {}
+        """The keys that the key gate has refused, and when all their timers are tried again, in their order."""
         self._checked_ms: dict[int, int] = {}
         self._copy_upto = 0
         self._copied_last = False
@@ -212,7 +216,9 @@ class TimerRunner:
         if self._working or self._paused or not self._leader.active or not table:
             return
         now_ms = clock.earlier_wall_ms()
+        now = clock.now()
         excluded = self._excluded()
+        self._postponed_keys = {key: until for key, until in self._postponed_keys.items() if until > now}
         wait_ms = table.minimum(DUE) - now_ms
         # One machine's clock may be far ahead.
         trusted = clock.corroborated or len(self._context.catalogue.nodes) == 1
@@ -230,9 +236,8 @@ class TimerRunner:
         self._copied_last = bool(old)
         if old or due:
             self._working = True
-            self.load(
-                self._one_batch(old or due), partial(self._write, self._failures, self._copy if old else self._fire)
-            )
+            go_on = partial(self._write, self._failures, self._copy) if old else partial(self._offer, self._failures)
+            self.load(self._one_batch(old or due), go_on)
         else:
             self._wake(min(wait_ms / 1000, SLEEP_SECONDS_MAX) if wait_ms > 0 else RETRY_SECONDS)
 
@@ -275,6 +280,34 @@ class TimerRunner:
             if room < 0:
                 return timers[: max(1, position)]
         return timers
+
+    def _offer(self, failures: int, loaded: Loaded) -> None:
+        """Fire the timers whose keys the key gate lets pass."""
+        gate = self._context.registry.key_gate
+        topic = self._context.catalogue.topic_by_id(self.replica.descriptor.topic_id)
+        if topic is None or not gate.guards(self._leader, topic):
+            self._write(failures, self._fire, loaded)
+            return
+        keys = [pb.Record.FromString(record).key for _, record in loaded]
+        resume = partial(self._on_verdict, failures, loaded, keys)
+        if not gate.holds(self._leader, keys, resume):
+            resume(KeyVerdict())
+
+    def _on_verdict(self, failures: int, loaded: Loaded, keys: list[bytes], verdict: KeyVerdict) -> None:
+        if failures != self._failures:
+            return
+        if verdict.refusal is not None and not verdict.keys:
+            self._finish(RETRY_SECONDS)
+            return
+        passed: Loaded = []
+        for (timer, record), key in zip(loaded, keys, strict=True):
+            if key in verdict.keys:
+                self._postponed_keys.setdefault(key, self._context.clock.now() + POSTPONE_SECONDS)
+            if key in self._postponed_keys:
+                self._failed[timer.timer_id] = self._postponed_keys[key]
+            else:
+                passed.append((timer, record))
+        self._write(failures, self._fire, passed)
 
     def _write(self, failures: int, append: Callable[[Loaded], bool], loaded: Loaded) -> None:
         if not self._leader.active or failures != self._failures:

@@ -162,6 +162,8 @@ class _Produce:
                     error = make_error(
                         pb.NOT_YET_AVAILABLE, error.message, hint="retry, earliest batch first", outcome=pb.NOT_APPENDED
                     )
+            if error.code == pb.KEY_OUT_OF_ORDER and call.request["acks"]:  # librdkafka shows only the code
+                call.connection.link.warn(f"rejected a batch: {text_of(error)}")
             call.client.refusals.add(key, header, error, call.client.requests_read, now)
             self._fail(response, error)
             if first:
