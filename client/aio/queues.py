@@ -154,7 +154,8 @@ class Queues:
             QueueExists: the queue exists, and `if_not_exists` was not given; or it lacks the given order, or skips
                 messages that were asked for, by its `topic`, `tags`, `coalesce` or `follow_retention`.
             TopicExists: a topic has the name; pass `topic=` to attach to it.
-            InvalidRequest: a bad setting, settings that exclude each other, or a start that is archived.
+            InvalidRequest: a bad setting, settings that exclude each other, or a start that is archived; or, with
+                `ordered_by`, a key of `topic` is in several partitions from that start on.
         """
         deadline = _deadline(timeout)
         policy, _ = to_policy(

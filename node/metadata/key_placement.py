@@ -17,7 +17,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import ChangeQueues, PlaceKeysRequest
 from quorumlog.proto.murmur2 import partition_for_key, partitions_of_keys
 
-KeyHash = pb.KeyPlacement.Hash.ValueType
+type KeyHash = pb.KeyPlacement.Hash.ValueType
 
 
 def _by_crc32(key: bytes, partitions: int) -> int:

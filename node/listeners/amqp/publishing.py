@@ -237,7 +237,7 @@ class Publishing:
             self._commit_error = error
         elif error.code in DENIALS:
             self._refuse(from_rejection(error))
-        elif error.code == pb.LIMIT_EXCEEDED:  # consumers on the connection's other channels must go on
+        elif error.code in (pb.LIMIT_EXCEEDED, pb.KEY_OUT_OF_ORDER):  # the connection's other channels must go on
             self._refuse(from_error(error, ReplyCode.PRECONDITION_FAILED))
         elif error.code != pb.QUEUE_FULL:  # without confirms there is no other way to tell
             self._client.fail(from_error(error), Method.BASIC_PUBLISH)
