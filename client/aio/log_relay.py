@@ -53,7 +53,7 @@ def guard_logging() -> None:
 
     @wraps(find_logger)
     def get_logger(manager: logging.Manager, name: str) -> logging.Logger:
-        known = manager.loggerDict.get(name) if isinstance(name, str) and _is_for_client(name) else None
+        known = manager.loggerDict.get(name) if _is_for_client(name) else None
         return known if isinstance(known, logging.Logger) else find_logger(manager, name)
 
     logging.Logger.isEnabledFor = is_enabled_for  # type: ignore[method-assign, assignment]
