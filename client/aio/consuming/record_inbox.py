@@ -64,17 +64,23 @@ class RecordInbox(Handled):
 
     def covered_by(self, positions: Mapping[TopicPartition, Offset] | None) -> Inbox | None:
         """Return the latest entries that a commit of `positions` depends on. None commits the current positions."""
-        for inbox in (self._of_run or self)._inbox, self._earlier:
-            if inbox is not None and inbox.awaits_commit:
-                if positions is None or (record := inbox.record) is None:
-                    return inbox
-                position = positions.get(TopicPartition(record.topic, record.partition))
-                if position is not None and position.offset > record.offset:
-                    return inbox
-        return None
+        current = (self._of_run or self)._inbox
+        if _is_covered(current, positions):
+            self.forget_earlier()
+            return current
+        return self._earlier if _is_covered(self._earlier, positions) else None
 
     def forget_earlier(self) -> None:
         """Stop checking the finished records."""
         if (earlier := self._earlier) is not None:
             self._earlier = None
             earlier.forget()
+
+
+def _is_covered(inbox: Inbox | None, positions: Mapping[TopicPartition, Offset] | None) -> bool:
+    if inbox is None or not inbox.awaits_commit:
+        return False
+    if positions is None or (record := inbox.record) is None:
+        return True
+    position = positions.get(TopicPartition(record.topic, record.partition))
+    return position is not None and position.offset > record.offset

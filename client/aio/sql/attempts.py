@@ -193,11 +193,14 @@ class Attempt:
             self._unconfirmed.pop(key, None)
 
     async def _lacks_commit(self, entry: _Entry, database: Database, *, blocking: bool) -> bool:
-        may_ask = not (entry.may_still_run() or (blocking and database.is_async))
+        is_elsewhere = entry.may_still_run()
+        may_ask = not (is_elsewhere or (blocking and database.is_async))
         if (lacks := await database.lacks_commit(entry.row, may_ask=may_ask)) is not None:
             return lacks
         if not may_ask:
-            return database.identity not in self._passed_on and database.in_transaction() is True
+            # An open transaction is taken for the entry's, unless a pool has had time to lend the connection again.
+            is_open = database.in_transaction()
+            return database.identity not in self._passed_on and (not is_elsewhere if is_open is None else is_open)
         async with entry.held(blocking=blocking):
             if database.identity in self._passed_on:
                 return False

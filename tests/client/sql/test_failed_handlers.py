@@ -113,6 +113,8 @@ def test_each_library_is_rolled_back_after_each_kind_of_failure(url, library, db
                 job.nack()
             elif (job.value, job.attempt) == (b"1", 2):
                 pass  # it forgets to commit
+            elif (job.value, job.attempt) == (b"1", 3):
+                job.ack()  # before the commit
             elif (job.value, job.attempt) == (b"2", 2) and sees_rollbacks(url, library):
                 await (database.execute("ROLLBACK") if explicit else resolved(connection.rollback()))
             else:
@@ -316,6 +318,23 @@ def test_a_record_whose_entry_is_uncommitted_comes_again(way, blocking, db, clus
         with outcome:
             read() if blocking else asyncio.run(read_async())
         assert ledger(db) == booked
+
+
+@on_sqlite
+def test_a_manual_commit_is_not_refused_for_a_later_transaction(client, orders):
+    with (
+        closing(sqlite3.connect(":memory:")) as own,
+        client.consumer(orders, group=orders, commit="manual") as consumer,
+    ):
+        sql.create_tables(own)
+        own.execute("create table ledger (number integer)")
+        for _ in range(2):
+            book(own, next(consumer))
+        with pytest.raises(InvalidRequest):
+            consumer.commit()
+        own.commit()
+        spoil(own)
+        consumer.commit()
 
 
 def test_a_job_is_not_acked_before_the_commit_of_its_entry(db, client, orders):
