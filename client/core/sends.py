@@ -7,27 +7,17 @@ first record. Producers of different clients finish batches in different threads
 import logging
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, override
+from typing import override
 
+from quorumlog.core.handled import Handled, MessageSends
 from quorumlog.errors import NOT_DELIVERED, DeliveryFailed, FailedBatch, QuorumlogError
 from quorumlog.futures import COLLECTORS, BatchCompletion, Collector
-
-if TYPE_CHECKING:
-    from quorumlog.core.handlers import Handled
 
 SENDS_SHARE_OF_CLOSE = 0.9
 """The fraction of its timeout that `close` may spend waiting for sends. The rest is kept for acks or commits."""
 SENDS_POLL_SECONDS = 0.005
 
 _log = logging.getLogger("quorumlog")
-
-
-class MessageSends(Collector):
-    """A collector that an ack or commit waits for."""
-
-    __slots__ = ()
-    handled: Handled | None
-    """The job or record, so that `first_time` finds it too."""
 
 
 class JobSends(MessageSends):

@@ -4,11 +4,11 @@ Celery's signals cannot fail a task, so the worker wraps the function that it ca
 """
 
 from collections.abc import Callable
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
 
 from celery.app.trace import task_has_custom
-from quorumlog.core.handlers import HANDLED, handling_messages
+from quorumlog.core.handled import HANDLED, call_as_handler
 
 
 def check_inbox(task: Any) -> None:
@@ -24,15 +24,6 @@ def _checked(task: Any, function: Callable[..., object]) -> Callable[..., object
     def call(*args: object, **kwargs: object) -> object:
         if task.request.called_directly or HANDLED.get() is not None:  # the caller may commit
             return function(*args, **kwargs)
-        with handling_messages() as handled:
-            try:
-                result = function(*args, **kwargs)
-                if handled._inbox is not None:
-                    handled._inbox.check()
-                    handled._take_inbox().end(failed=False)
-                return result
-            finally:
-                if handled._inbox is not None:
-                    handled._take_inbox().end(failed=True)
+        return call_as_handler(partial(function, *args, **kwargs))
 
     return call

@@ -216,7 +216,7 @@ def test_every_listed_name_is_used():
         "app._finalize_mutex = None",
         "app._cluster",  # ours elsewhere
         "getattr(app, '_finalize_mutex', None)",
-        "from celery._state import current_app",
+        "from celery._internals import current_app",
         "from celery.result import AsyncResult\nclass Example(AsyncResult):\n def _set_cache(self): ...",
     ],
 )

@@ -10,7 +10,7 @@ from quorumlog.aio.consuming.subscription import ConsumerSettings, Subscription
 from quorumlog.aio.offsets import list_offsets
 from quorumlog.core.consumer.commits import Committable, positions_of
 from quorumlog.core.consumer.positions import to_offset, to_partition
-from quorumlog.core.handlers import Inbox
+from quorumlog.core.handled import Inbox
 from quorumlog.core.refusals import needing
 from quorumlog.errors import InvalidRequest, TimedOut, UnknownPartition
 from quorumlog.records import Offset, TopicPartition

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import override
 
-from quorumlog.core.handlers import Handled, Inbox, handling_messages
+from quorumlog.core.handled import Handled, Inbox, handling_messages
 from quorumlog.records import Offset, TopicPartition
 
 

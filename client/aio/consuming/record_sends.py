@@ -13,8 +13,9 @@ from typing import override
 
 from quorumlog.aio.cluster import Deadline
 from quorumlog.core.consumer.cursor import Cursor, Hold, Mark, Reading
-from quorumlog.core.handlers import Handled, note_position
-from quorumlog.core.sends import SENDS_POLL_SECONDS, MessageSends, log_failed_send
+from quorumlog.core.handled import Handled, MessageSends
+from quorumlog.core.handlers import note_position
+from quorumlog.core.sends import SENDS_POLL_SECONDS, log_failed_send
 from quorumlog.errors import DeliveryFailed, TimedOut
 from quorumlog.futures import COLLECTORS, BatchCompletion, Collector
 from quorumlog.util.threads import running_loop

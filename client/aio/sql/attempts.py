@@ -106,7 +106,7 @@ class _Entry:
 
 
 class Attempt:
-    """The inbox entries of one call of a handler; see `quorumlog.core.handlers.Inbox`."""
+    """The inbox entries of one call of a handler; see `quorumlog.core.handled.Inbox`."""
 
     def __init__(self) -> None:
         self._entries: list[tuple[_Entry, Database, _Entry | None]] = []

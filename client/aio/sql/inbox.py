@@ -10,7 +10,7 @@ from quorumlog.aio.sql import schema
 from quorumlog.aio.sql.attempts import Attempt, require_transaction
 from quorumlog.aio.sql.drivers import Database
 from quorumlog.aio.sql.inbox_rows import SET_MARKER
-from quorumlog.core.handlers import Handled, messages_in_hand
+from quorumlog.core.handled import Handled, messages_in_hand
 from quorumlog.core.message_ids import ID_HEADER, ReceivedId
 from quorumlog.core.queues.job import Job
 from quorumlog.errors import InvalidRequest

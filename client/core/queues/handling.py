@@ -9,7 +9,8 @@ from typing import Any
 
 from quorumlog.codecs import CodecLike, codec_for
 from quorumlog.core.arguments import require_positive
-from quorumlog.core.handlers import HANDLED, check_handler, check_result
+from quorumlog.core.handled import HANDLED
+from quorumlog.core.handlers import check_handler, check_result
 from quorumlog.core.producer.serializer import encode_with
 from quorumlog.core.queues.job import Job, Reject
 from quorumlog.core.queues.pace import Pace

@@ -9,7 +9,8 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, Self, override
 
-from quorumlog.core.handlers import Handled, Inbox, note_once, note_position
+from quorumlog.core.handled import Handled, Inbox
+from quorumlog.core.handlers import note_once, note_position
 from quorumlog.core.producer.send_plan import HeadersLike
 from quorumlog.core.received_headers import as_received
 from quorumlog.core.replies import ReplyFuture, check_asked, is_request, reply_to
