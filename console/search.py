@@ -26,10 +26,14 @@ class Search:
     """Keeps the first `limit` matches between `starts` and `ends`, which are by partition.
 
     The caller reads the `pending` partitions from their `positions`, and again after each `next_round`.
+    A record with a timestamp below `since` is no match.
     """
 
-    def __init__(self, starts: Mapping[int, int], ends: Mapping[int, int], wanted: Filter, limit: int) -> None:
+    def __init__(
+        self, starts: Mapping[int, int], ends: Mapping[int, int], wanted: Filter, limit: int, since: float = -math.inf
+    ) -> None:
         self.ends = dict(ends)
+        self._since = since
         self._wanted = wanted
         self._limit = limit
         self.positions = dict(starts)
@@ -61,7 +65,7 @@ class Search:
                 self._take(record)
 
     def _take(self, record: Record) -> None:
-        if self._wanted.matches(record):
+        if record.timestamp >= self._since and self._wanted.matches(record):
             self._matches[record.partition].append(record)
             bisect.insort(self._earliest, record.timestamp)
             del self._earliest[self._limit :]

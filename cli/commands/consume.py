@@ -59,7 +59,7 @@ def consume(parser: argparse.ArgumentParser) -> None:
         type=position,
         metavar="end|OFFSET|@TIME",
         help="exit at this position; `end` is the end when the command starts; @TIME also finds earlier records "
-        "that arrived late (default: keep waiting for records)",
+        "that arrived late, and cannot be used with -g (default: keep waiting for records)",
     )
     parser.add_argument(
         "--time-order", action="store_true", help="merge the partitions and topics by timestamp; implies --until end"
@@ -162,6 +162,11 @@ def _check(arguments: argparse.Namespace) -> None:
         raise UsageError("with -g, a filter would commit the records that it leaves out", "search without -g")
     if arguments.group is not None and arguments.time_order:
         raise UsageError("with -g, --time-order would commit records that it still holds back", "leave out -g")
+    if arguments.group is not None and arguments.until is not None and arguments.until.time is not None:
+        raise UsageError(
+            "with -g, --until cannot be a time: a group commits one offset, and a late record lies behind later ones",
+            "for the records of a period, leave out -g and give -o @TIME too; to get each once, use --until end",
+        )
     if arguments.columns is not False and not arguments.parquet:
         raise UsageError("--columns needs --parquet", "add --parquet FILE")
     if arguments.until is not None and arguments.until.word == "earliest":

@@ -182,9 +182,10 @@ class Client:
             partitions: instead of topics and group: `{"orders": [0, 1]}`, or with offsets `{"orders": {0: 1500}}`.
             start: where to begin if no offset is given or committed: "earliest", "latest", a datetime, or Unix time as
                 a float. Once a group has committed in a topic, it reads that topic's other partitions from the start.
+                With a `stop` and no group, a time also leaves out the earlier records that arrived late.
             stop: where iteration ends: "latest" (the end when the consumer starts), an offset (int), or a time
                 (datetime or float). None never ends. A time gives every earlier record that exists now, even one that
-                arrived after later ones. Only a group, which cannot skip records, gets those later ones too.
+                arrived after later ones. A group cannot stop at a time.
             commit: "after" commits a record in the background once you ask for the next. "manual" commits only in
                 `commit()`. In both modes, a start at "latest" or at a time is committed, so that a restart skips
                 nothing.

@@ -21,6 +21,7 @@ from quorumlog.errors import Outcome, QuorumlogError, Throttled, TimedOut
 from quorumlog.records import Offset, RecordMetadata, TopicPartition
 from quorumlog.tools.notation.positions import Position, lookup_for
 from quorumlog.tools.notation.records import InputRecord, exported_record
+from quorumlog.util.durations import timestamp_ms
 
 RECORD_FIELDS: Final = "value value_base64 key key_base64 headers partition timestamp_ms"
 LIMIT_MAX: Final = 1000
@@ -61,6 +62,8 @@ async def fetch(account: Account, arguments: Arguments, name: str) -> Json:
         window = 1 if before else FIRST_WINDOW
         local_starts = {} if arguments.has("cursor") else await _local_starts(account, name, starts)
         search: Search = NewestSearch(starts, ends, view.filter, limit, window, local_starts)
+    elif start.time is not None and arguments.has("download"):  # it ends, so it is of a period, as in `consume`
+        search = Search(starts, ends, view.filter, limit, since=timestamp_ms("from", start.time) / 1000)
     else:
         search = Search(starts, ends, view.filter, limit)
     if search.pending:

@@ -155,6 +155,7 @@ def test_a_part_of_the_package_that_is_missing_is_a_bug(monkeypatch: pytest.Monk
         (["topic", "create", "x", "-c", "k"], "'k' is not key=value", "see quorumlog topic create --help"),
         (["topic", "alter", "x"], "nothing to change", "give -c KEY=VALUE, --reset KEY or"),
         (["consume", "x", "-g", "g", "-o", "5"], "a group assigns partitions", "quorumlog group reset"),
+        (["consume", "x", "-g", "daily", "--until", "@-1h"], "--until cannot be a time", "-o @TIME"),
         (["consume", "x", "--until", "start"], "--until start would consume nothing", "--until end"),
         (["consume", "x", "--format", "%q"], "--format has %q", "use %k"),
         (["produce", "x", "-K", ""], "-K needs a delimiter", "for example -K :"),

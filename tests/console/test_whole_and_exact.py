@@ -127,6 +127,15 @@ def test_a_download_has_every_delayed_message(client, http):
     assert "incomplete" not in http.headers["content-disposition"]
 
 
+def test_a_download_from_a_time_leaves_out_earlier_records_that_arrived_late(client, http):
+    client.topics.create("sales", partitions=1)
+    with client.producer() as producer:
+        for second in 10, 30, 19, 20:
+            producer.send("sales", str(second), timestamp=float(second))
+    lines = http("GET /api/topics/sales/records?download=jsonl&from=@20").splitlines()
+    assert [json.loads(line)["value"] for line in lines] == ["30", "20"]
+
+
 def test_a_download_tells_of_unreadable_values_after_its_first_page(client, http):
     client.topics.create("mixed", partitions=1)
     send(client, "mixed", ['{"n": 1}'] * 1500 + ["plain text", '{"n": 1}'])

@@ -1,9 +1,8 @@
 """A read that ends without an error has read all that was asked for."""
 
-import asyncio
-
 import pytest
 
+from quorumlog import InvalidRequest
 from quorumlog.util.clock import monotonic
 from tests.outages.scenes import assigned, play
 
@@ -39,7 +38,7 @@ def test_a_member_reads_the_share_of_a_crashed_sibling_but_not_of_a_living_one(s
 
 @pytest.mark.parametrize("batched", [True, False])
 @pytest.mark.parametrize("codec", [None, str])
-def test_a_stop_at_a_time_finds_records_that_were_shipped_late(batched, codec):
+def test_a_period_gets_its_own_records_although_some_were_shipped_late(batched, codec):
     async def act(scene):
         async with scene.client.producer() as producer:
             for second in 10, 20, 50, 5, 21, 60, 61, 22, 70, 30:
@@ -54,9 +53,13 @@ def test_a_stop_at_a_time_finds_records_that_were_shipped_late(batched, codec):
         assert await numbers(consumer(stop=1.0)) == []
         async with consumer(stop=30.0) as listing:
             assert [int(value) async for values in listing.values() for value in values] == [10, 20, 5, 21, 22]
-        # A group gets each record once, whichever run it is in.
-        assert await numbers(consumer(group="g", stop=30.0)) == [10, 20, 50, 5, 21, 60, 61, 22]
-        assert await numbers(consumer(group="g", stop=30.0)) == []
-        assert await asyncio.wait_for(numbers(consumer(group="g", stop=40.0)), 5) == [70, 30]
+        assert await numbers(consumer(start=30.0, stop=65.0)) == [50, 60, 61, 30]
+        assert await numbers(consumer(start=30.0, stop="latest")) == [50, 60, 61, 70, 30]
+        assert await numbers(scene.client.consumer(partitions={"t": [0]}, start=30.0, stop=5)) == [50]
+        async with consumer(start=61.0) as follower:
+            assert [int((await anext(follower)).value) for _ in range(2)] == [61, 22]
+        with pytest.raises(InvalidRequest, match="start="):
+            consumer(group="g", stop=30.0)
+        assert await numbers(consumer(group="g", start=61.0, stop="latest")) == [61, 22, 70, 30]
 
     play(act, nodes=1)

@@ -3,11 +3,12 @@
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import datetime
 from os import PathLike
-from typing import Literal
+from typing import Literal, NamedTuple, SupportsIndex
 
 from quorumlog.archive.store import Store
-from quorumlog.core.arguments import require_one_of, require_text
-from quorumlog.core.consumer.positions import Partitions, Where
+from quorumlog.core.arguments import require_one_of, require_text, require_whole_number
+from quorumlog.core.consumer.cursor import Start
+from quorumlog.core.consumer.positions import Partitions, Where, to_start
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.names import NameInvalid, check_group_name
@@ -18,6 +19,17 @@ Callback = Callable[[set[TopicPartition]], Awaitable[None] | None]
 
 CompressionName = Literal["gzip", "snappy", "lz4", "zstd"]
 Isolation = Literal["read_committed", "read_uncommitted"]
+
+_AFTER_ALL_TIMES_MS = 2**63
+
+
+class Bounds(NamedTuple):
+    """A consumer's `start` and `stop`, as the fields of `FetchSettings` with these names."""
+
+    start: Start
+    stop: Literal["earliest", "latest"] | None
+    stop_offset: int | None
+    before_ms: int | None
 
 
 def compression_of(name: str | None) -> int:
@@ -63,3 +75,23 @@ def check_consumer(
             check_group_name(require_text("group", group, "pass the name as a str"))
         except NameInvalid as error:
             raise InvalidRequest(error.message, hint=error.hint, code="INVALID_NAME") from error
+
+
+def bounds_of(start: Where, stop: Where | int | None, group: str | None) -> Bounds:
+    """A read that ends gets only the records of its times. Elsewhere a time is a position. Raises InvalidRequest."""
+    first = to_start("start", start, 'partitions={"orders": {0: 5}}')
+    if stop is None:
+        return Bounds(first, stop=None, stop_offset=None, before_ms=None)
+    before_ms = _AFTER_ALL_TIMES_MS if isinstance(first, int) and group is None else None
+    if isinstance(stop, SupportsIndex):
+        return Bounds(first, stop=None, stop_offset=require_whole_number("stop", stop), before_ms=before_ms)
+    last = to_start("stop", stop)
+    if not isinstance(last, int):
+        return Bounds(first, stop=last, stop_offset=None, before_ms=before_ms)
+    if group is not None:
+        raise InvalidRequest(
+            "a group cannot stop at a time: it commits one offset, and a late record lies behind those of later times",
+            hint="for the records of a period, leave out group= and give start= and stop= as times; "
+            'to get each record once, keep the group and give stop="latest"',
+        )
+    return Bounds(first, stop="latest", stop_offset=None, before_ms=last)

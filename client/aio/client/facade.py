@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterable, Sequence
 from os import PathLike
-from typing import Any, SupportsIndex, Unpack, cast, overload, override
+from typing import Any, Unpack, cast, overload, override
 
 from quorumlog.aio.activity.admin import Activity
 from quorumlog.aio.admin import DEFAULT_TIMEOUT, Topics
@@ -13,6 +13,7 @@ from quorumlog.aio.client.arguments import (
     Isolation,
     archive_store,
     awaited,
+    bounds_of,
     check_consumer,
     compression_of,
 )
@@ -185,9 +186,10 @@ class Client(ClientBase):
             partitions: instead of topics and group: `{"orders": [0, 1]}`, or with offsets `{"orders": {0: 1500}}`.
             start: where to begin if no offset is given or committed: "earliest", "latest", a datetime, or Unix time as
                 a float. Once a group has committed in a topic, it reads that topic's other partitions from the start.
+                With a `stop` and no group, a time also leaves out the earlier records that arrived late.
             stop: where iteration ends: "latest" (the end when the consumer starts), an offset (int), or a time
                 (datetime or float). None never ends. A time gives every earlier record that exists now, even one that
-                arrived after later ones. Only a group, which cannot skip records, gets those later ones too.
+                arrived after later ones. A group cannot stop at a time.
             commit: "after" commits a record in the background once you ask for the next. "manual" commits only in
                 `commit()`. In both modes, a start at "latest" or at a time is committed, so that a restart skips
                 nothing.
@@ -224,10 +226,7 @@ class Client(ClientBase):
         check_consumer(topics, pattern is not None, group, partitions, stop)
         if group is None and (on_assign or on_revoke or on_lost or session_timeout):
             log_ignored("on_assign, on_revoke, on_lost and session_timeout", "without group=")
-        first = to_start("start", start, 'partitions={"orders": {0: 5}}')
-        stop_offset = require_whole_number("stop", stop) if isinstance(stop, SupportsIndex) else None
-        last = None if stop is None or stop_offset is not None else to_start("stop", stop)
-        before_ms = last if isinstance(last, int) and group is None else None
+        bounds = bounds_of(start, stop, group)
         require_one_of("isolation", isolation, ("read_committed", "read_uncommitted"))
         settings = ConsumerSettings(
             topics=topics,
@@ -244,10 +243,10 @@ class Client(ClientBase):
             archive=None if archive is None else archive_store(archive),
             fetch=FetchSettings(
                 has_archive=archive is not None,
-                start=first,
-                stop=last if before_ms is None else "latest",
-                before_ms=before_ms,
-                stop_offset=stop_offset,
+                start=bounds.start,
+                stop=bounds.stop,
+                before_ms=bounds.before_ms,
+                stop_offset=bounds.stop_offset,
                 reset=require_one_of("reset", reset, ("raise", "earliest", "latest")),
                 on_diverged=require_one_of("on_diverged", on_diverged, ("raise", "reset")),
                 prefetch_bytes=max(

@@ -12,7 +12,6 @@ from quorumlog.aio.background import Background
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.consuming.discovery import TopicWatcher
 from quorumlog.aio.consuming.fetcher import Fetcher
-from quorumlog.aio.consuming.late_records import LateRecords
 from quorumlog.aio.consuming.membership import Callback, Membership
 from quorumlog.archive.store import Store
 from quorumlog.core.consumer.fetch_requests import FetchSettings
@@ -74,8 +73,6 @@ class Subscription:
         self._fetcher: Fetcher | None = None
         self._membership: Membership | None = None
         self._member: Member | None = None
-        self._late_records: LateRecords | None = None
-        """Set for a group member whose stop is a time."""
         self._restart_key = 0
         self._opening: asyncio.Task[None] | None = None
         self._watching: Background[None] | None = None
@@ -126,7 +123,7 @@ class Subscription:
                 await self._take({topic.name: range(len(topic.leaders)) for topic in topics}, deadline)
             else:
                 self._join(settings.group, settings.topics)
-        self._fetcher = self._new_fetcher(self._core)
+        self._fetcher = self._new_fetcher()
         self._fetcher.wake()
         has_stop = settings.fetch.stop is not None or settings.fetch.stop_offset is not None
         if settings.group is None and settings.partitions is None and not has_stop:
@@ -134,13 +131,14 @@ class Subscription:
             for topic in self._cluster.cache.topics.values():
                 self._on_topic(topic)
 
-    def _new_fetcher(self, core: FetchCore) -> Fetcher:
+    def _new_fetcher(self) -> Fetcher:
         if self._settings.archive is None:
-            return Fetcher(self._cluster, core)
+            return Fetcher(self._cluster, self._core)
         from quorumlog.aio.consuming.archive_fetcher import ArchiveFetcher
         from quorumlog.aio.consuming.archive_source import ArchiveSource
 
-        return ArchiveFetcher(self._cluster, core, ArchiveSource(self._settings.archive, self._settings.includes))
+        source = ArchiveSource(self._settings.archive, self._settings.includes)
+        return ArchiveFetcher(self._cluster, self._core, source)
 
     def _on_topic(self, topic: Topic) -> None:
         """Read partitions that were added to a topic. A group gets them from its coordinator instead."""
@@ -245,26 +243,19 @@ class Subscription:
             on_lost=settings.on_lost,
             on_change=self._changed,
         )
-        if isinstance(stop := settings.fetch.stop, int):
-            self._late_records = LateRecords(self._cluster, self._core, stop, self._new_fetcher, self._changed)
 
     def _may_get_more(self) -> bool:
         """Whether a group member may have more to read, although each of its partitions is at its stop."""
-        if self._late_records is not None and self._late_records.may_follow:
-            return True
         return self._membership is not None and self._membership.expects_partitions
 
     def _ask_for_more(self) -> None:
         """Begin to settle `_may_get_more`."""
-        if self._late_records is not None and self._late_records.may_follow:
-            self._late_records.begin()
-        elif self._membership is not None:
-            self._membership.call_roll()
+        assert self._membership is not None
+        self._membership.call_roll()
 
     async def _cancel_searches(self) -> None:
-        """End the searches for topics and for late records."""
-        late = None if self._late_records is None else self._late_records.search
-        searches = (self._opening, self._watching, late)
+        """End the searches for topics."""
+        searches = (self._opening, self._watching)
         if cancelled := [search for search in searches if search is not None and search.cancel()]:
             await asyncio.wait(cancelled)
 

@@ -22,11 +22,11 @@ class FetchSettings:
     mean."""
 
     start: Start = "earliest"
-    stop: Start | None = None
+    stop: Literal["earliest", "latest"] | None = None
     stop_offset: int | None = None
     before_ms: int | None = None
     """Leaves out the records from this time on, and those before a `start` that is a time. Timestamps are in no order,
-    so it goes with `stop="latest"`.
+    so it is no place to stop at, and goes with `stop` or `stop_offset`.
     """
     reset: Reset = "raise"
     on_diverged: OnDiverged = "raise"

@@ -109,7 +109,7 @@ def test_a_time_finds_the_first_record_after_it_although_timestamps_are_out_of_o
     with client.producer() as producer:
         producer.send(topic.name, b"-1", timestamp=EPOCH + 1000)
     topic.fill(5, 5, 5, 5)
-    assert read(topic, start=EPOCH + 22) == [-1, *span(5, 25)]
+    assert read(topic, start=EPOCH + 22) == [-1, *span(22, 25)]
     assert topic.expire_files_before(11) == 2  # the second of them holds the record -1
     assert read(topic, start=EPOCH + 22) == span(22, 25)
 
