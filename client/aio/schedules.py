@@ -2,7 +2,6 @@
 
 import asyncio
 import builtins
-import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, tzinfo
@@ -14,7 +13,7 @@ from quorumlog.aio.rpc.channels import Connection
 from quorumlog.aio.rpc.requests import METADATA_SECONDS, ask_metadata
 from quorumlog.aio.timers import resolve
 from quorumlog.codecs import CodecLike
-from quorumlog.core.cron import remarks_on, standard_rule, zone_name
+from quorumlog.core.cron import standard_rule, zone_name
 from quorumlog.core.message_ids import ID_HEADER
 from quorumlog.core.producer.headers import without
 from quorumlog.core.producer.rows import row_of
@@ -72,31 +71,11 @@ class Schedules:
             timeout: for the whole call.
 
         Raises:
-            InvalidRequest: the name, rule or zone is not valid.
+            InvalidRequest: the name, rule or zone is not valid, or the rule would run at other times than it says,
+                like "*/90 * * * *".
             UnknownTopic: there is no such topic.
         """
         value, key = Serializer(value_codec, key_codec).record(topic, value, key)
-        stored = await self._put(
-            name, topic, value, key, headers, cron=cron, zone=zone, skip_if_pending=skip_if_pending, timeout=timeout
-        )
-        for remark in remarks_on(cron):
-            logging.getLogger("quorumlog").warning("schedule %s: %s", name, remark)
-        return stored
-
-    async def _put(
-        self,
-        name: str,
-        topic: str,
-        value: Any,
-        key: Any,
-        headers: HeadersLike | None,
-        *,
-        cron: str,
-        zone: str | tzinfo,
-        skip_if_pending: bool,
-        timeout: Timeout,
-    ) -> Schedule:
-        """`put` for an encoded record, and for a caller that shows the remarks on the rule itself."""
         deadline = Deadline(limit("timeout", timeout))
         # With an id, the inbox would take every later run for a repeat.
         row = row_of(value, key, without(headers_of(headers or ()), ID_HEADER))
@@ -128,7 +107,8 @@ class Schedules:
     async def _revise(self, old: Schedule, row: pb.Record, cron: str, zone: str, deadline: Deadline) -> None:
         """Replace a listed schedule. Raises InvalidRequest if it was put or deleted since."""
         assert isinstance(old, ListedSchedule)
-        schedule = pb.Schedule(name=old.name, cron=standard_rule(cron), zone=zone_name(zone))
+        rule = old.cron if cron == old.cron else standard_rule(cron)  # a stored rule may stay, whatever it says
+        schedule = pb.Schedule(name=old.name, cron=rule, zone=zone_name(zone))
         schedule.skip_if_pending = old.skip_if_pending
         delayed = pb.DelayedBatch(rows=pb.Rows(records=[row]), schedule=schedule, replaces_version=old._version)
         await self._produce(pb.PartitionBatch(topic=old.topic, partition=old.partition, delayed=delayed), deadline)

@@ -5,6 +5,7 @@ from typing import Final
 
 from google.protobuf.unknown_fields import UnknownFieldSet
 
+from quorumlog.common.cron import find_misleading
 from quorumlog.node.scheduling.cron import next_run_ms
 from quorumlog.node.scheduling.state import COMMITTED, PartitionTimers
 from quorumlog.node.scheduling.table import NEVER
@@ -49,6 +50,7 @@ def store_command(
         if schedule.name not in state.schedule_ids:
             _check_room("schedules", len(state.schedules) + 1, SCHEDULES_MAX, "delete some")
         store.due_ms.append(next_run_ms(schedule, now_ms))
+        _check_rule(state, schedule)
         store.schedules[first_id].CopyFrom(pb.Schedule(name=schedule.name, cron=schedule.cron, zone=schedule.zone))
         store.schedules[first_id].skip_if_pending = schedule.skip_if_pending
     else:
@@ -66,6 +68,13 @@ def store_command(
         row.leader_epoch = 0
         store.records.append(row.SerializeToString())
     return store
+
+
+def _check_rule(state: PartitionTimers, schedule: pb.Schedule) -> None:
+    """A stored schedule may keep its rule, so that its record can still be edited."""
+    stored = state.schedules.get(state.schedule_ids.get(schedule.name, 0))
+    if (stored is None or stored.cron != schedule.cron) and (misleading := find_misleading(schedule.cron)):
+        raise _invalid(misleading.message, misleading.hint)
 
 
 def _check_room(what: str, count: int, limit: int, hint: str) -> None:
