@@ -11,6 +11,8 @@ from quorumlog.proto.queue_headers import PRIORITY_MAX
 TTL_MS_MAX: Final = 315_360_000_000
 """Ten years, as in RabbitMQ."""
 QUORUM_DELIVERY_LIMIT: Final = 20
+STORED_BYTES_MAX: Final = 2048
+"""Of a larger table of arguments, only those with an effect are stored."""
 STRATEGY: Final = "x-dead-letter-strategy"
 ALTERNATE: Final = "alternate-exchange"
 QUEUE_TYPES: Final = ("classic", "quorum")
@@ -98,6 +100,11 @@ def is_policy_for(kind: str, apply_to: str, definition: Mapping[str, object]) ->
     if (kind in FOREIGN_KEYS and apply_to in ("all", "queues")) or kind == apply_to == "streams":
         return definition.keys().isdisjoint(FOREIGN_KEYS[kind])
     return apply_to in ("all", kind)
+
+
+def default_type(of_vhost: str, *, durable: bool, auto_delete: bool, exclusive: bool = False) -> str:
+    """The type of a queue that names none. The virtual host's default is only for those that can be quorum queues."""
+    return of_vhost if durable and not (exclusive or auto_delete) else "classic"
 
 
 def age_ms(value: object) -> int:

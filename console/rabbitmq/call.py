@@ -9,8 +9,9 @@ from starlette.responses import Response
 
 from quorumlog.aio.activity.types import QueueActivity
 from quorumlog.aio.client import Client
-from quorumlog.aio.managing.amqp import AmqpTopology
+from quorumlog.aio.managing.amqp import AmqpTopology, encoded_table
 from quorumlog.aio.rpc.channels import Connection
+from quorumlog.common.amqp.arguments import STORED_BYTES_MAX
 from quorumlog.console.accounts import TIMEOUT, Account
 from quorumlog.console.arguments import BODY_BYTES_MAX, Arguments, Json, read_json
 from quorumlog.console.auth.logins import Login
@@ -133,3 +134,11 @@ def node_name(node_id: int) -> str:
 def exchange_name(segment: str) -> str:
     """A path cannot hold the empty name of the default exchange."""
     return "" if segment == "amq.default" else segment
+
+
+def arguments_to_store(body: Arguments) -> Json:
+    """Return the arguments of a queue or exchange. Those that would not all read back are refused."""
+    arguments = body.mapping("arguments")
+    if (size := len(encoded_table(arguments))) > STORED_BYTES_MAX:
+        raise invalid(f"the arguments have {size} bytes, and at most {STORED_BYTES_MAX} are stored", "shorten them")
+    return arguments

@@ -13,7 +13,7 @@ from quorumlog.console.accounts import TIMEOUT
 from quorumlog.console.arguments import Json
 from quorumlog.console.errors import HttpError, invalid
 from quorumlog.console.figures.queue_rates import PERIOD_SECONDS_MIN, QueueRates
-from quorumlog.console.rabbitmq.call import ManagementCall, deleted, first, node_name, put
+from quorumlog.console.rabbitmq.call import ManagementCall, arguments_to_store, deleted, first, node_name, put
 from quorumlog.console.rabbitmq.connections import consumer_rows
 from quorumlog.console.rabbitmq.listing import name_filter
 from quorumlog.util.clock import monotonic
@@ -65,7 +65,7 @@ async def put_queue(call: ManagementCall, vhost: str, name: str) -> Response:
         name,
         durable=body.flag("durable"),
         auto_delete=body.flag("auto_delete"),
-        arguments=body.mapping("arguments"),
+        arguments=arguments_to_store(body),
         vhost=vhost,
         timeout=TIMEOUT,
     )
@@ -127,7 +127,7 @@ def _row(queue: QueueActivity, rates: QueueRates) -> Json:
         "durable": declared is None or declared.durable,
         "auto_delete": declared is not None and declared.auto_delete,
         "exclusive": declared is not None and declared.exclusive,
-        "arguments": (declared.declared_arguments if declared else {}) | {"x-queue-type": kind},
+        "arguments": declared.declared_arguments if declared else {},  # Terraform replaces a queue if they differ
         "policy": declared and declared.policy,
         "operator_policy": None,
         "effective_policy_definition": queue.policy_definition,

@@ -5,7 +5,7 @@ from starlette.responses import Response
 from quorumlog.console.accounts import TIMEOUT
 from quorumlog.console.arguments import NUMBER_MAX, Json
 from quorumlog.console.errors import invalid
-from quorumlog.console.rabbitmq.call import ManagementCall, deleted, exchange_name, first, put
+from quorumlog.console.rabbitmq.call import ManagementCall, arguments_to_store, deleted, exchange_name, first, put
 
 
 async def list_exchanges(call: ManagementCall, vhost: str | None = None) -> list[Json]:
@@ -32,7 +32,7 @@ async def put_exchange(call: ManagementCall, vhost: str, name: str) -> Response:
         durable=body.flag("durable"),
         auto_delete=body.flag("auto_delete"),
         internal=body.flag("internal"),
-        arguments=body.mapping("arguments"),
+        arguments=arguments_to_store(body),
         vhost=vhost,
         timeout=TIMEOUT,
     )

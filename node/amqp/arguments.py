@@ -6,6 +6,7 @@ from quorumlog.common.amqp.arguments import (
     ALTERNATE,
     LIMIT_KEYS,
     QUORUM_DELIVERY_LIMIT,
+    STORED_BYTES_MAX,
     STRATEGY,
     STREAM,
     check_exchange_arguments,
@@ -18,8 +19,6 @@ from quorumlog.node.util.ignored import log_ignored
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import Table, decode_table, encode_table, split_table
 
-STORED_BYTES_MAX: Final = 2048
-"""If the argument table is larger, only the recognized arguments are stored."""
 _DEFAULTS: Final = (("x-queue-type", "classic"), (STRATEGY, "at-most-once"))
 
 
@@ -29,13 +28,13 @@ def in_effect(arguments: Table, policy: Table) -> bytes:
     return encode_table(dict(sorted(known)) | {f"x-{key}": policy[key] for key in LIMIT_KEYS if key in policy})
 
 
-def set_queue_arguments(queue: pb.AmqpQueue, table: bytes) -> None:
-    """Check and set the arguments of a declaration. Raises AmqpError."""
+def set_queue_arguments(queue: pb.AmqpQueue, table: bytes, default_type: str = "classic") -> None:
+    """Check and set the arguments of a declaration, which may name no type. Raises AmqpError."""
     with refusing_invalid():
         known = check_queue_arguments(decode_table(table))
     stored = _stored("queue argument", table, known)
     queue.declared_arguments = encode_table(stored)
-    queue.arguments = in_effect(known, {})
+    queue.arguments = in_effect({"x-queue-type": default_type} | known, {})
     queue.stream = known.get("x-queue-type") == STREAM
 
 

@@ -12,6 +12,7 @@ from quorumlog.common.amqp.arguments import (
     IGNORED_KEYS,
     PATTERN_CHARACTERS_MAX,
     QUEUE_KEYS,
+    STORED_BYTES_MAX,
     STREAM_KEYS,
     check_policy_definition,
     is_policy_for,
@@ -19,7 +20,7 @@ from quorumlog.common.amqp.arguments import (
 from quorumlog.common.amqp.declared import queue_arguments, queue_type, without_policy
 from quorumlog.common.amqp.patterns import SYNTAX_HINT
 from quorumlog.node.amqp import streams
-from quorumlog.node.amqp.arguments import STORED_BYTES_MAX, in_effect, policy_of
+from quorumlog.node.amqp.arguments import in_effect, policy_of
 from quorumlog.node.amqp.errors import ReplyCode, from_error, refused, refusing_invalid
 from quorumlog.node.metadata.amqp_topology import TOPICS_EXCHANGE
 from quorumlog.node.metadata.changes import stale_edit
@@ -75,7 +76,7 @@ def queue_under(policies: Iterable[pb.AmqpPolicy], queue: pb.AmqpQueue) -> pb.Am
     policy = _best(policies, queue.name, "streams" if queue.stream else f"{kind}_queues")
     if not (policy.name or queue.policy) or queue.ignores_policies or queue.name.startswith(DELAYED_PREFIX):
         return queue
-    arguments: dict[str, Any] = queue_arguments(queue)
+    arguments: dict[str, Any] = queue_arguments(queue) | {"x-queue-type": kind}
     for key, value in (definition := decode_table(policy.definition)).items():
         if queue.stream and key in STREAM_KEYS and key != "consumer-timeout":
             arguments[f"x-{key}"] = value  # its retention follows the policy, even to a higher limit

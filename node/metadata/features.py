@@ -45,6 +45,8 @@ class FeatureLevel(IntEnum):
     """The routes and timers of a deleted user are told from those of a later user of that name."""
     KEY_PLACEMENTS = 15
     """A queue that is ordered by key stores which hash places its keys, and leaders ask each other which keys wait."""
+    UNDECLARED_TYPES = 15
+    """The type that an AMQP queue gets from its virtual host is stored only among the arguments in effect."""
 
 
 NEWEST: Final = max(FeatureLevel)

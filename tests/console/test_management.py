@@ -178,6 +178,36 @@ def test_what_nservicebus_checks_before_it_starts(cluster, http):
         http(f"DELETE /api/{path}", status=204)
 
 
+@pytest.mark.parametrize("default", ["classic", "quorum"])
+def test_what_was_declared_reads_back_exactly(http, default):
+    """Terraform replaces whatever differs, and a queue then loses its messages."""
+    arguments = {"x-max-length": 5, "note": [1.5, {"a": None}]}
+    declared = {
+        "queues/plain": DURABLE | {"arguments": {}},
+        "queues/noted": DURABLE | {"arguments": arguments},
+        "queues/typed": DURABLE | {"arguments": {"x-queue-type": default}},
+        "queues/passing": {"durable": False, "auto_delete": False, "arguments": {}},
+        "exchanges/plain": DURABLE | {"type": "topic", "arguments": {}},
+        "exchanges/noted": DURABLE | {"type": "headers", "arguments": arguments | {"alternate-exchange": "plain"}},
+        "policies/all": {"pattern": "", "priority": -1, "definition": {"alternate-exchange": "x", "max-length": 3}},
+    }
+    http("PUT /api/vhosts/first", {"default_queue_type": default}, 201)
+    for path, body in declared.items():
+        http(f"PUT /api/{path.replace('/', '/first/')}", body, 201)
+    http("POST /api/bindings/first/e/noted/q/plain", {"arguments": arguments}, 201)
+    http("PUT /api/queues/first/large", {"arguments": {"note": "x" * 3000}}, 400)
+    http("PUT /api/vhosts/copy", {"default_queue_type": default}, 201)
+    http("POST /api/definitions/copy", http("GET /api/definitions/first"), None)
+    for vhost in "first", "copy":
+        for path, body in declared.items():
+            found = http(f"GET /api/{path.replace('/', f'/{vhost}/')}")
+            assert {key: found[key] for key in body} == body
+        assert [one["arguments"] for one in http(f"GET /api/bindings/{vhost}/e/noted/q/plain")] == [arguments]
+        queue = http(f"GET /api/queues/{vhost}/plain")
+        assert (queue["type"], queue["policy"]) == (default, "all")
+        http(f"DELETE /api/vhosts/{vhost}", status=204)
+
+
 def test_kept_letters_of_a_quorum_queue_show_only_in_our_own_tools(http, cluster):
     arguments = {"x-queue-type": "quorum", "x-delivery-limit": 0}
     http("PUT /api/queues/%2F/poisoned", DURABLE | {"arguments": arguments}, 201)

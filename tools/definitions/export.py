@@ -11,6 +11,7 @@ from google.protobuf.json_format import MessageToDict
 from quorumlog.aio.managing.amqp import AmqpExchange, AmqpQueue, AmqpTopology
 from quorumlog.common.acls import acl_from_wire
 from quorumlog.common.amqp import RABBITMQ_VERSION
+from quorumlog.common.amqp.arguments import default_type
 from quorumlog.common.amqp.grants import as_dict, by_key
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_headers import to_json
@@ -33,9 +34,18 @@ def exchange_json(exchange: AmqpExchange) -> Json:
 
 
 def queue_json(queue: AmqpQueue) -> Json:
-    """Return a queue as it was declared, with an explicit type, since the importing broker may have another default."""
+    """Return a queue as it was declared, with an explicit type."""
     arguments = queue.declared_arguments | {"x-queue-type": queue.type}
     return {key: getattr(queue, key) for key in ("name", "vhost", "durable", "auto_delete")} | {"arguments": arguments}
+
+
+def _exported_queue(queue: AmqpQueue, topology: AmqpTopology) -> Json:
+    """The arguments stay as declared while the virtual host's default gives the type. An import also reads `type`."""
+    row = queue_json(queue) | {"type": queue.type}
+    default = topology.default_queue_types[queue.vhost]
+    if queue.type == default_type(default, durable=queue.durable, auto_delete=queue.auto_delete):
+        row["arguments"] = queue.declared_arguments
+    return row
 
 
 def of_vhost(topology: AmqpTopology, vhost: str) -> Json:
@@ -109,7 +119,9 @@ def _lists(topology: AmqpTopology) -> dict[str, list[Json]]:
     lists = {
         "parameters": [],
         "policies": [{key.replace("_", "-"): value for key, value in asdict(one).items()} for one in topology.policies],
-        "queues": [queue_json(one) for one in topology.queues if (one.vhost, one.name, "queue") not in private],
+        "queues": [
+            _exported_queue(one, topology) for one in topology.queues if (one.vhost, one.name, "queue") not in private
+        ],
         "exchanges": [exchange_json(one) for one in topology.exchanges if not is_built_in(one.name)],
         "bindings": [
             asdict(one)

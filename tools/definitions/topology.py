@@ -85,14 +85,15 @@ class TopologyPlanner:
         else:
             with _checking(entry, "arguments"):
                 rules.check_exchange_arguments(kind, wanted["arguments"])
-            self._declare("exchanges", self.exchanges, entry, wanted)
+            self._declare("exchanges", self.exchanges, entry, wanted, wanted["arguments"])
 
     def queue(self, entry: Entry) -> None:
         """Plan a queue. An existing one stays as it is."""
         wanted = self._declaration(entry)
         vhost, name, arguments = wanted["vhost"], wanted["name"], wanted["arguments"]
-        if arguments.get("x-queue-type") in (None, "undefined"):
-            default = self.vhosts[vhost] if wanted["durable"] and not wanted["auto_delete"] else "classic"
+        default = rules.default_type(self.vhosts[vhost], durable=wanted["durable"], auto_delete=wanted["auto_delete"])
+        names_no_type = arguments.get("x-queue-type") in (None, "undefined")
+        if names_no_type:
             kind = entry.get("type", str, default)  # rabbitmqctl names it, sometimes by its Erlang module
             arguments["x-queue-type"] = kind.removeprefix("rabbit_").removesuffix("_queue")
         if not name:
@@ -109,16 +110,22 @@ class TopologyPlanner:
         else:
             if unknown := sorted(arguments.keys() - known.keys()):
                 self._plan.warnings.append(f"queue {name!r} in vhost {vhost!r}: no effect of {', '.join(unknown)}")
-            self._declare("queues", self.queues, entry, wanted)
+            declared = dict(arguments)
+            if names_no_type and arguments["x-queue-type"] == default:
+                del declared["x-queue-type"]  # so that it reads back as it was declared
+            self._declare("queues", self.queues, entry, wanted, declared)
 
     def _declaration(self, entry: Entry) -> Json:
         flags = {"durable": entry.get("durable", bool, True), "auto_delete": entry.get("auto_delete", bool, False)}
         return {"name": entry.name(), "vhost": self.vhost_of(entry), **flags, "arguments": entry.table()}
 
-    def _declare(self, kind: str, known: dict[tuple[str, str], Json], entry: Entry, wanted: Json) -> None:
+    def _declare(
+        self, kind: str, known: dict[tuple[str, str], Json], entry: Entry, wanted: Json, arguments: Json
+    ) -> None:
+        """`wanted` is compared with what exists, and declared with `arguments`."""
         current = known.setdefault((wanted["vhost"], wanted["name"]), wanted)
         if current is wanted:
-            self._plan.add(kind, entry, wanted)
+            self._plan.add(kind, entry, wanted | {"arguments": arguments})
         elif different := [f"{key} {current[key]}" for key in wanted if wanted[key] != current[key]]:
             self._plan.skip(entry, f"it exists, and keeps {', '.join(different)}")
         else:

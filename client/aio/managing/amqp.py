@@ -190,7 +190,7 @@ class Amqp:
             vhost: the virtual host.
         """
         exchange = pb.AmqpExchange(name=name, type=type, durable=durable, auto_delete=auto_delete, internal=internal)
-        exchange.arguments = _table(arguments)
+        exchange.arguments = encoded_table(arguments)
         return not (await self._apply(_Change(vhost=vhost, declare_exchange=exchange), timeout)).existed
 
     async def delete_exchange(
@@ -221,7 +221,7 @@ class Amqp:
             arguments: such as `{"x-max-length": 100}`.
             vhost: the virtual host.
         """
-        queue = pb.AmqpQueue(name=name, durable=durable, auto_delete=auto_delete, arguments=_table(arguments))
+        queue = pb.AmqpQueue(name=name, durable=durable, auto_delete=auto_delete, arguments=encoded_table(arguments))
         return not (await self._apply(_Change(vhost=vhost, declare_queue=queue), timeout)).existed
 
     async def delete_queue(
@@ -370,7 +370,7 @@ def policy_request(
     name: str, pattern: str, definition: Mapping[str, object], apply_to: str, priority: int, vhost: str
 ) -> pb.ChangeAmqpTopologyRequest:
     """Return the request that sets a policy."""
-    table = _table(definition)
+    table = encoded_table(definition)
     policy = pb.AmqpPolicy(name=name, pattern=pattern, apply_to=apply_to, priority=priority, definition=table)
     return _Change(vhost=vhost, set_policy=policy)
 
@@ -407,11 +407,12 @@ def _binding_request(
         destination=destination,
         to_exchange=kind == "exchange",
         routing_key=to_bytes(key),
-        arguments=_table(arguments),
+        arguments=encoded_table(arguments),
     )
 
 
-def _table(table: Mapping[str, object] | None) -> bytes:
+def encoded_table(table: Mapping[str, object] | None) -> bytes:
+    """Return a table as it is sent. Raises InvalidRequest."""
     try:
         return encode_table(table or {})
     except (AttributeError, OverflowError, RecursionError, TypeError, UnicodeError) as error:
@@ -432,7 +433,7 @@ def _properties(given: Mapping[str, object]) -> bytes:
 def _property(name: str, value: object) -> bytes:
     if name == "headers":
         if isinstance(value, Mapping):
-            return _table(value)
+            return encoded_table(value)
         wanted = "a dict"
     elif size := NUMERIC_PROPERTIES.get(name):
         if isinstance(value, int) and 0 <= value < 256**size:

@@ -5,7 +5,7 @@ from functools import partial
 from typing import Concatenate, Final
 
 from quorumlog.common.acls import amqp_resource
-from quorumlog.common.amqp.arguments import DELAYED
+from quorumlog.common.amqp.arguments import DELAYED, default_type
 from quorumlog.common.amqp.bindings import Binding
 from quorumlog.node.amqp import streams
 from quorumlog.node.amqp.arguments import log_unapplied, set_exchange_arguments, set_queue_arguments
@@ -31,6 +31,7 @@ from quorumlog.node.broker.consuming.subscription import Subscription
 from quorumlog.node.broker.core.cluster.propagation import PROPAGATION_SECONDS
 from quorumlog.node.broker.core.resources.permits import Permit
 from quorumlog.node.metadata.amqp_topology import SERVER_NAMED, TOPICS_EXCHANGE
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.util.tasks import uninterrupted
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import decode_table, encode_table, split_table, to_text
@@ -249,12 +250,15 @@ class AmqpSession:
             ReplyCode.RESOURCE_LOCKED, f"{message}: another connection owns it, or the exclusive flag differs"
         )
 
-    def _with_default_type(self, wanted: pb.AmqpQueue, arguments: bytes, exclusive: bool) -> bytes:
-        """The virtual host's default is only for queues that can be quorum queues."""
-        if self.vhost not in self._catalogue.amqp.quorum_vhosts or "x-queue-type" in split_table(arguments):
-            return arguments
-        kind = "quorum" if wanted.durable and not (exclusive or wanted.auto_delete) else "classic"
-        return arguments + encode_table({"x-queue-type": kind})
+    def _set_arguments(self, wanted: pb.AmqpQueue, arguments: bytes, exclusive: bool) -> None:
+        """The default type stays out of the declared arguments, or Terraform would replace the queue."""
+        of_vhost = "quorum" if self.vhost in self._catalogue.amqp.quorum_vhosts else "classic"
+        kind = default_type(of_vhost, durable=wanted.durable, auto_delete=wanted.auto_delete, exclusive=exclusive)
+        # until 0.10: when a node of 0.8 applies a policy, it takes the type from the declared arguments
+        must_declare = self._catalogue.feature_level < FeatureLevel.UNDECLARED_TYPES
+        if must_declare and kind != "classic" and "x-queue-type" not in split_table(arguments):
+            arguments += encode_table({"x-queue-type": kind})
+        set_queue_arguments(wanted, arguments, kind)
 
     @_request
     async def declare_queue(
@@ -270,7 +274,7 @@ class AmqpSession:
         name = wanted.name or self.new_name(SERVER_NAMED)
         wanted.vhost = self.vhost
         wanted.name = name
-        set_queue_arguments(wanted, self._with_default_type(wanted, arguments, exclusive))
+        self._set_arguments(wanted, arguments, exclusive)
         if wanted.stream:
             streams.check_flags(wanted, exclusive=exclusive)
         if exclusive:
