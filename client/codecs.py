@@ -10,7 +10,8 @@ r"""Codecs turn values and keys into bytes and back. Pass one as `value_codec=` 
 | an object with `encode` and `decode` | your choice | your choice |
 
 `None` (a tombstone, or no key) bypasses the codec in both directions. The built-in codecs refuse a value that would
-be read back as another. Where no type is declared, a value takes its JSON form, with a warning.
+be read back as another. Where no type is declared, a value takes its JSON form, with a warning. The classes of a
+union need tags: Literal fields with values of their own.
 """
 
 import dataclasses
@@ -26,7 +27,7 @@ from quorumlog.util.aliases import reading_written_names
 from quorumlog.util.codec_checks.classes import name_of
 from quorumlog.util.codec_checks.dropped_fields import check_same_class, warn_of_dropped
 from quorumlog.util.codec_checks.round_trip import RoundTrip
-from quorumlog.util.codec_checks.union_tags import UnionCheck
+from quorumlog.util.codec_checks.union_tags import UnionCheck, UntaggedUnion
 from quorumlog.util.typed_json import dumps, is_typed_dict, members_of, reader_for, split
 
 
@@ -63,7 +64,7 @@ class _Json:
     def __init__(self, annotation: Any) -> None:
         self._read = reader_for(annotation)
         self._unions = UnionCheck(annotation)
-        self._round_trip = RoundTrip(annotation, lambda data: self._read(json.loads(data)))
+        self._round_trip = RoundTrip(annotation, self.decode)
 
     @override
     def __reduce__(self) -> str:
@@ -76,8 +77,7 @@ class _Json:
 
     def decode(self, data: bytes, /) -> Any:
         value = self._read(stored := json.loads(data))
-        if self._unions.watched:
-            self._unions.check(stored, value)
+        self._unions.check(data, value, stored)
         return value
 
 
@@ -108,10 +108,15 @@ def codec_for[T](given: CodecLike[T], option: str = "codec") -> Codec[T]:
     """Return the codec that an argument stands for. `option` names the argument in errors.
 
     Raises:
-        InvalidRequest: it is neither a codec nor a supported class.
+        InvalidRequest: it is neither a codec nor a supported class, or it has a union of classes without tags.
     """
     try:
         codec = _codec_for(given)
+    except UntaggedUnion as error:
+        raise InvalidRequest(
+            f"{option}={name_of(given)} has a union in which a reader could take a new class for an old one: {error}",
+            hint='give each class of the union a tag, such as kind: Literal["paid"] = "paid"',
+        ) from None
     except (TypeError, NameError, RecursionError) as error:
         raise InvalidRequest(
             f"{option}={name_of(given)} cannot be read from JSON: {error}",
@@ -197,19 +202,20 @@ def _model_reader(schema_of: Callable[[], Any], validate: Callable[[bytes], Any]
 def _model_codec(
     annotation: Any, dump: Callable[[Any], bytes], validate: Callable[[bytes], Any], schema_of: Callable[[], Any]
 ) -> Codec[Any]:
-    decode = _model_reader(schema_of, validate)
+    read = _model_reader(schema_of, validate)
+    unions = UnionCheck(annotation, by_pydantic=True)
+
+    def read_and_check(data: bytes) -> Any:
+        value = read(data)
+        unions.check(data, value)
+        return value
+
+    decode = read_and_check if unions.is_needed else read
     round_trip = RoundTrip(annotation, decode, schema_of)
-    unions = UnionCheck(annotation)
 
     def encode(value: object) -> bytes:
         data = dump(value)
         round_trip.check(value, data)
         return data
 
-    def decode_and_check(data: bytes) -> Any:
-        value = decode(data)
-        if unions.watched:
-            unions.check(json.loads(data), value)
-        return value
-
-    return _ClassCodec(annotation, encode, decode_and_check if unions.watched else decode)
+    return _ClassCodec(annotation, encode, decode)

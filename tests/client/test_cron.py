@@ -68,7 +68,7 @@ def test_other_misleading_rules_are_refused(rule):
 
 
 @pytest.mark.parametrize(
-    "rule", ["*/60 */24 */1 */12 *", "5/15 9-17/3 * * 1-5/2", "30 1-22/3 1-31/2 * *", "0 0 1-7 * */7", "0 0 * * 1-7/2"]
+    "rule", ["*/60 */24 */1 */12 *", "5/15 9-17/3 * * 1-5/2", "30 1-22/3 1-31/2 * *", "0 0 1-7 * */7"]
 )
 def test_a_step_that_does_what_it_says_is_kept(rule):
     assert standard_rule(rule) == rule

@@ -6,11 +6,12 @@ import operator
 import pickle
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import InitVar, dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from functools import reduce
+from itertools import count
 from typing import Annotated, Any, Literal, NotRequired, Required, TypedDict
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -29,54 +30,12 @@ from quorumlog.util.typed_json import dumps
 
 Size = enum.Enum("Size", {"SMALL": "a", "LARGE": 1})
 Opened = make_dataclass("Opened", [("id", int)])
-Closed = make_dataclass("Closed", [("id", int), ("why", str, "")])
-Moved = make_dataclass("Moved", [("id", int), ("why", str), ("to", str, "")])
-Tagged = [make_dataclass(kind, [("kind", Literal[kind], kind)]) for kind in ("On", "Off")]
 Cat = pydantic.create_model("Cat", name=str)
 Lion = pydantic.create_model("Lion", __base__=Cat, pride=str)
 
 
-@pytest.mark.parametrize(
-    ("annotation", "value"),
-    [
-        (Opened | Moved | Closed, Closed(1, "done")),
-        (list[Opened] | list[Closed], [Closed(1)]),
-        (dict[str, Tagged[0] | Tagged[1]], {"a": Tagged[1]()}),
-        (list[Cat | Lion], [Lion(name="a", pride="b"), Cat(name="c")]),
-        (Opened | None, Opened(1)),
-    ],
-)
-def test_a_union_gives_back_the_member_that_was_sent(annotation, value, caplog):
-    codec = codec_for(annotation)
-    caplog.clear()  # of unions without a tag
-    assert codec.decode(codec.encode(value)) == value
-    assert not caplog.records
-
-
-def test_a_union_reads_what_a_newer_sender_wrote():
-    assert codec_for(Opened | Moved | Closed).decode(b'{"id":1,"why":"x","added":0}') == Closed(1, "x")
-
-
 def model(name, fields):
     return pydantic.create_model(name, **{one[0]: one[1:] if one[2:] else one[1] for one in fields})
-
-
-@pytest.mark.parametrize("make", [make_dataclass, model])
-@pytest.mark.parametrize("tagged", [False, True])
-def test_a_new_class_is_refused_with_tags_and_warned_of_without(make, tagged, caplog):
-    def event(name, *fields):
-        return make(name, [*((one, int) for one in fields), *[("kind", Literal[name], name)] * tagged])
-
-    paid, shipped, refunded = event("Paid", "cents"), event("Shipped", "parcels"), event("Refunded", "cents", "fee")
-    older = codec_for(make("Day", [("events", list[paid | shipped])]))
-    older.decode(b'{"events":[{"cents":1}],"added":0}')
-    assert not caplog.records
-    for _ in range(2):
-        data = codec_for(paid | shipped | refunded).encode(refunded(cents=1, fee=2))
-        with pytest.raises(ValueError, match="kind") if tagged else nullcontext():
-            older.decode(b'{"events":[%s]}' % data)
-    assert older.decode(b'{"events":[{"parcels":1,"added":0}]}').events == [shipped(parcels=1)]
-    assert ["Refunded" in line for line in caplog.messages] == ([] if tagged else [True, False])
 
 
 @given(st.timedeltas())
@@ -92,10 +51,7 @@ def test_other_text_is_a_duration_or_is_refused(text):
         assert isinstance(codec_for(timedelta).decode(json.dumps(f"P{text}").encode()), timedelta)
 
 
-Paid = make_dataclass("Paid", [("cents", int)])
-Refunded = make_dataclass("Refunded", [("cents", int)])
-PaidModel = pydantic.create_model("PaidModel", cents=int)
-RefundedModel = pydantic.create_model("RefundedModel", cents=int)
+Paid = make_dataclass("Paid", [("cents", int), ("kind", Literal["paid"], "paid")])
 Reopened = make_dataclass("Reopened", [], bases=(Opened,))
 Ticket = make_dataclass("Ticket", [("events", list[Opened]), ("seat", int)])
 Zoo = pydantic.create_model("Zoo", cats=list[Cat], area=(float | None, 1.0))
@@ -107,10 +63,7 @@ Note = TypedDict("Note", {"due": str | date, "more": NotRequired[Any]})  # noqa:
 @pytest.mark.parametrize(
     ("annotation", "good", "bad", "named"),
     [
-        (Paid | Refunded, Paid(250), Refunded(250), "Refunded would be read as Paid"),
-        (PaidModel | RefundedModel, PaidModel(cents=1), RefundedModel(cents=1), "RefundedModel"),
-        (dict[str, list[Paid | Refunded]], {"a": [Paid(1)]}, {"a": [Paid(1), Refunded(1)]}, "Refunded"),
-        (list[Paid | dict[str, Any]], [{"fee": 1}], [{"cents": 1}], "dict would be read as Paid"),
+        (list[Paid | dict[str, Any]], [{"fee": 1}], [{"cents": 1, "kind": "paid"}], "dict would be read as Paid"),
         (Opened, Opened(1), Reopened(1), "Reopened"),
         (Cat, Cat(name="a"), Lion(name="secret", pride=""), "Lion"),
         (Ticket, Ticket([Opened(1)], 1), Ticket([Opened(1), Reopened(1)], 1), "Ticket.events"),
@@ -244,6 +197,7 @@ LEAVES = {
     Literal["a"]: st.just("a"),
     Literal[Size.SMALL, 2]: st.sampled_from([Size.SMALL, 2]),
 }
+TAGS = count()
 ANYTHING = st.one_of(*LEAVES.values(), st.sampled_from([(1,), [1], {1: 2}, {"a": 1}, {1}, Opened(1)]))
 
 
@@ -261,7 +215,8 @@ def typed_values(draw, depth=3):
     if kind == "union":
         return union, draw(st.sampled_from(values))
     if kind == "class":
-        cls = make_dataclass("Inner", list(zip("abc", types, strict=False)))
+        tag = next(TAGS)
+        cls = make_dataclass("Inner", [*zip("abc", types, strict=False), ("kind", Literal[tag], tag)])
         return cls, cls(*values)
     named = dict(zip("abc", values, strict=False))
     return draw(st.sampled_from([(list[union], list(values)), (tuple[types], values), (dict[str, union], named)]))
@@ -297,7 +252,7 @@ class Stay(Visit, total=False):
     guest: Opened
 
 
-@pytest.mark.parametrize("annotation", [Stay, Visit | Stay, Opened | Stay])
+@pytest.mark.parametrize("annotation", [Stay, Stay | str])
 def test_a_typed_dict_converts_its_keys_and_keeps_unknown_ones(annotation, caplog):
     codec = codec_for(annotation)
     value = {"day": date.min, "until": date.max, "guest": Opened(1), "next": {"day": date.max}, "added": [1]}

@@ -2,7 +2,7 @@
 
 import dataclasses
 import typing
-from collections.abc import Sequence
+from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any, NamedTuple
 
@@ -48,21 +48,20 @@ def has_fields(annotation: Any) -> bool:
     return isinstance(annotation, type) and fields_of(annotation) is not None
 
 
-def has_tag(cls: type, union: Sequence[type]) -> bool:
-    """Whether `cls` has a Literal field whose values every other class of the union rejects."""
-    for name in fields_of(cls) or ():
-        own = _tag_values(cls, name)
-        others = [_tag_values(other, name) for other in union if other is not cls]
-        if own and all(theirs and own.isdisjoint(theirs) for theirs in others):
-            return True
-    return False
+def tags_of(fields: Mapping[str, Field]) -> dict[str, set[str]]:
+    """The Literal fields among a class's fields, each with its values as JSON."""
+    tags = {}
+    for name, field in fields.items():
+        origin, choices = split(field.annotation)
+        if origin is typing.Literal:
+            tags[name] = {
+                dumps(int(one) if isinstance(one, bool) else one) for one in choices
+            }  # readers take true for 1
+    return tags
 
 
-@lru_cache(maxsize=1024)
-def _tag_values(cls: type, name: str) -> set[str]:
-    """The values that a Literal field allows, as JSON. Empty for other fields."""
-    field = (fields_of(cls) or {}).get(name)
-    origin, choices = split(field.annotation if field else None)
-    if origin is not typing.Literal:
-        return set()
-    return {dumps(int(one) if isinstance(one, bool) else one) for one in choices}  # readers take true for 1
+def tags_between(one: Mapping[str, Field], other: Mapping[str, Field]) -> set[str]:
+    """The Literal fields in which each of two classes rejects all values of the other."""
+    ours = tags_of(one)
+    theirs = tags_of(other)
+    return {name for name in ours.keys() & theirs.keys() if ours[name].isdisjoint(theirs[name])}

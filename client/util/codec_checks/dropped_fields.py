@@ -3,10 +3,11 @@
 import dataclasses
 import json
 import logging
+from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import lru_cache
-from typing import Any
+from typing import Any, NamedTuple
 
 from quorumlog.util.aliases import paths_of
 
@@ -15,6 +16,16 @@ _NAME_CHARACTERS = 40
 
 _log = logging.getLogger("quorumlog")
 _warned: set[type] = set()
+
+
+class JsonObject(NamedTuple):
+    """A JSON object that was decoded as a dataclass or pydantic model."""
+
+    cls: type
+    attributes: set[str]
+    """The fields of the class that the object has."""
+    unknown_keys: set[str]
+    """The keys of the object that the class lacks."""
 
 
 def warn_of_dropped(data: bytes, value: Any) -> None:
@@ -26,8 +37,9 @@ def warn_of_dropped(data: bytes, value: Any) -> None:
             _warn(type(value), fields="some")  # protobuf does not send the names of fields
     elif not isinstance(value, str | bytes):
         with suppress(ValueError, RecursionError):  # pydantic may have decoded JSON that `json` refuses
-            for cls, names in dropped_fields(json.loads(data), value):
-                _warn(cls, ", ".join(repr(name[:_NAME_CHARACTERS]) for name in sorted(names)[:_NAMES_SHOWN]))
+            for cls, _, names in json_objects(json.loads(data), value):
+                if names:
+                    _warn(cls, ", ".join(repr(name[:_NAME_CHARACTERS]) for name in sorted(names)[:_NAMES_SHOWN]))
 
 
 def check_same_class(data: bytes, value: Any) -> None:
@@ -53,11 +65,11 @@ def _warn(cls: type, fields: str) -> None:
         )
 
 
-def dropped_fields(stored: Any, value: Any, *, may_have_aliases: bool = False) -> Iterator[tuple[type, set[str]]]:
-    """Walk the parsed JSON `stored` beside the decoded `value`. Yield each class that lacks keys, with those keys.
+def json_objects(stored: Any, value: Any, *, may_have_aliases: bool = False) -> Iterator[JsonObject]:
+    """Walk the parsed JSON `stored` beside the decoded `value`. Yield each object of a class, outer ones first.
 
     `may_have_aliases` says that pydantic may have given a dataclass's fields aliases. Then names cannot be compared,
-    so a dataclass is reported only if the JSON has more keys than it has fields.
+    so a dataclass has unknown keys only if the JSON has more keys than it has fields.
     """
     kind: Any = type(value)
     if hasattr(kind, "model_config"):  # a pydantic model, whose aliases also apply to the dataclasses in it
@@ -71,16 +83,18 @@ def dropped_fields(stored: Any, value: Any, *, may_have_aliases: bool = False) -
         extras = getattr(value, "model_extra", None) or {}
         unknown_keys = stored.keys() - attributes.keys() - extras.keys()
         keys_may_be_aliases = may_have_aliases and dataclasses.is_dataclass(kind) and len(stored) <= len(attributes)
-        if unknown_keys and not keys_may_be_aliases:
-            yield kind, unknown_keys
+        if unknown_keys and keys_may_be_aliases:
+            yield JsonObject(kind, set(attributes.values()), set())
+        else:
+            yield JsonObject(kind, {attributes[key] for key in stored if key in attributes}, unknown_keys)
         parts = [(item, getattr(value, attributes[key], None)) for key, item in stored.items() if key in attributes]
     elif type(stored) is dict and isinstance(value, dict):
         parts = zip(stored.values(), value.values(), strict=False)
-    elif type(stored) is list and isinstance(value, list | tuple):
+    elif type(stored) is list and isinstance(value, list | tuple | deque):
         parts = zip(stored, value, strict=False)
     for item, part in parts:
         if type(item) in (dict, list):
-            yield from dropped_fields(item, part, may_have_aliases=may_have_aliases)
+            yield from json_objects(item, part, may_have_aliases=may_have_aliases)
 
 
 @lru_cache(maxsize=1024)

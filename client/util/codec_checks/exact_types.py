@@ -7,11 +7,12 @@ import dataclasses
 import typing
 from collections.abc import Callable, Iterable, Mapping
 from enum import Enum
+from itertools import combinations
 from math import isfinite
 from types import NoneType
 from typing import Any
 
-from quorumlog.util.codec_checks.classes import fields_of, has_fields, has_tag
+from quorumlog.util.codec_checks.classes import fields_of, has_fields, tags_between
 from quorumlog.util.typed_json import COLLECTIONS, FROM_TEXT, is_typed_dict, key_types, members_of, split
 
 SCALARS: frozenset[type] = frozenset({str, int, float, bool, NoneType})
@@ -136,7 +137,9 @@ def _are_distinct(members: list[Any]) -> bool:
     """Whether no member of a union can be taken for another."""
     if len(members) <= 1 or all(one in (str, int, float, bool) for one in members):
         return True
-    return all(has_fields(one) for one in members) and all(has_tag(one, members) for one in members)
+    if not all(map(has_fields, members)):
+        return False
+    return all(tags_between(fields_of(one) or {}, fields_of(other) or {}) for one, other in combinations(members, 2))
 
 
 def _only_assigns(cls: Any) -> bool:

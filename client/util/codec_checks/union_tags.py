@@ -1,81 +1,194 @@
-"""Warns a reader whose union has classes without a tag, where it could take one class for another.
+"""Keeps a reader from taking one class of a union for another.
 
-A sender with the same union is refused such a value. One with a newer union, or with a single class, cannot know.
+A class's name is not stored, and a reader cannot know which classes newer senders have. So the classes of a union need
+tags: Literal fields with values of their own. Records from before the tags are read only where that leaves no doubt.
 """
 
-import logging
+import json
+import typing
+from collections import abc
 from collections.abc import Iterator
-from itertools import permutations
-from typing import Any
+from contextlib import suppress
+from itertools import combinations
+from typing import Any, NamedTuple
 
-from quorumlog.util.codec_checks.classes import fields_of, has_fields, has_tag
-from quorumlog.util.codec_checks.dropped_fields import dropped_fields
-from quorumlog.util.typed_json import members_of, split
+from quorumlog.util.codec_checks.classes import Field, fields_of, name_of, tags_between, tags_of
+from quorumlog.util.codec_checks.dropped_fields import JsonObject, json_objects
+from quorumlog.util.typed_json import is_typed_dict, key_types, split
 
-_HINT = 'give each class a tag, such as kind: Literal["paid"] = "paid"'
 
-_log = logging.getLogger("quorumlog")
-_warned: set[frozenset[type]] = set()
+class UntaggedUnion(Exception):
+    """A union has classes that only their other fields tell apart."""
+
+
+class _Member(NamedTuple):
+    """A class of a union, whose tags have defaults. So it also takes JSON that has no tag."""
+
+    tags: frozenset[str]
+    union: dict[type, dict[str, Field]]
+    """The fields of each class of the union, this one included."""
 
 
 class UnionCheck:
-    """Checks the unions of an annotation at once, and then the values that are read with it."""
+    """Refuses an annotation whose unions lack tags, at any depth, and then checks the values that are read with it.
 
-    def __init__(self, annotation: Any) -> None:
-        self.watched: dict[type, list[type]] = {}
-        """The classes without a tag, each with its union, until that has been warned of."""
-        for union in _unions(annotation, set()):
-            if pairs := [(sent, read) for sent, read in permutations(union, 2) if _accepts(read, sent)]:
-                shown = ", ".join(f"{sent.__name__} as {read.__name__}" for sent, read in pairs[:5])
-                _warn(union, f"this or an older version of the program could read {shown}")
-            else:
-                self.watched |= {cls: union for cls in union if not has_tag(cls, union)}
+    Args:
+        by_pydantic: whether pydantic reads the values, which lets a function of the program's choose a union's class.
 
-    def check(self, stored: Any, value: Any) -> None:
-        """Warn if a watched class was read from a JSON object with fields that it does not know."""
-        for cls, _ in dropped_fields(stored, value):
-            if union := self.watched.get(cls):
-                self.watched = {other: one for other, one in self.watched.items() if one is not union}
-                _warn(union, f"a value with unknown fields was read as {cls.__name__}, but may be of a newer class")
+    Raises:
+        UntaggedUnion: the annotation is refused.
+    """
+
+    def __init__(self, annotation: Any, *, by_pydantic: bool = False) -> None:
+        self._by_pydantic = by_pydantic
+        self._seen: list[list[Any]] = []
+        """The arguments of `_visit` so far, because a type may contain itself."""
+        self._watched: dict[type, list[_Member]] = {}
+        """A class may be in several unions."""
+        self._is_nested = False
+        """Whether a watched class may be anywhere but at the top of a value."""
+        self._visit([annotation], is_nested=False)
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether `check` could refuse any value."""
+        return bool(self._watched)
+
+    def check(self, data: bytes, value: Any, stored: Any = None) -> None:
+        """Raise ValueError if `value` has a class that its JSON leaves in doubt. `stored` is `data`, parsed."""
+        if not self._watched:
+            return
+        with suppress(RecursionError):  # pydantic can go deeper than this check
+            for one in json_objects(json.loads(data) if stored is None else stored, value):
+                for member in self._watched.get(one.cls, ()):
+                    if member.tags.isdisjoint(one.attributes):
+                        _check_untagged(one, member)
+                if not self._is_nested:
+                    return
+
+    def _visit(self, annotations: list[Any], *, is_nested: bool) -> None:
+        """Check the types that may stand in one place of the JSON, and then the places below it."""
+        if not annotations or (is_nested and annotations in self._seen):
+            return
+        if is_nested:
+            self._seen.append(annotations)
+        classes: dict[type, dict[str, Field]] = {}
+        # In `list[A] | list[B]` the items are a union too. So they are collected by their index; None is any index.
+        items: dict[int | None, list[Any]] = {None: []}
+        values: list[Any] = []
+        for member in (member for one in annotations for member in self._members(one)):
+            origin, arguments = split(member)
+            if (fields := _fields(origin)) is not None:
+                classes[origin] = fields
+                for argument in arguments:  # of a generic class
+                    self._visit([argument], is_nested=True)
+            elif origin is tuple and ... not in arguments:
+                for index, argument in enumerate(arguments):
+                    items.setdefault(index, []).append(argument)
+            elif isinstance(origin, type) and issubclass(origin, abc.Mapping):
+                values += arguments[1:] or [Any]
+            elif isinstance(origin, type):
+                items[None] += arguments[:1]
+        self._check_union(classes, has_mapping=bool(values), is_nested=is_nested)
+        below = [[field.annotation] for fields in classes.values() for field in fields.values()]
+        below += [found if index is None else found + items[None] for index, found in items.items()]
+        for inner in (*below, values):
+            self._visit(inner, is_nested=True)
+
+    def _members(self, annotation: Any) -> Iterator[Any]:
+        """Like `members_of`, but this sees through what pydantic adds, and leaves out what the program chooses."""
+        origin = typing.get_origin(annotation)
+        inner: tuple[Any, ...] | None = None
+        if origin is typing.Annotated:
+            is_chosen = self._by_pydantic and any(map(_chooses, annotation.__metadata__))
+            inner = () if is_chosen else (annotation.__origin__,)
+        elif origin is typing.Union:
+            inner = typing.get_args(annotation)
+        elif isinstance(annotation, typing.NewType):
+            inner = (annotation.__supertype__,)
+        elif type(origin or annotation).__name__ == "TypeAliasType":
+            inner = (annotation.__value__,)
+            for argument in typing.get_args(annotation):  # of a generic alias
+                self._visit([argument], is_nested=True)
+        elif isinstance(annotation, typing.TypeVar):
+            inner = annotation.__constraints__ or (annotation.__bound__,)
+        elif getattr(annotation, "__pydantic_root_model__", False):
+            inner = ((_fields(annotation) or {})["root"].annotation,)
+        if inner is None:
+            yield annotation
+        for one in inner or ():
+            yield from self._members(one)
+
+    def _check_union(self, classes: dict[type, dict[str, Field]], *, has_mapping: bool, is_nested: bool) -> None:
+        """`has_mapping` says that the union also has a plain dict, in which any class may be stored."""
+        tags: dict[type, set[str]] = {cls: set() for cls in classes}
+        for one, other in combinations(classes, 2):
+            if not (names := tags_between(classes[one], classes[other])):
+                raise UntaggedUnion(f"no tag tells {name_of(one)} from {name_of(other)}")
+            tags[one] |= names
+            tags[other] |= names
+        if has_mapping and len(classes) == 1:
+            ((cls, fields),) = classes.items()
+            tags[cls] = set(tags_of(fields))
+            if not tags[cls]:
+                raise UntaggedUnion(f"no tag tells {name_of(cls)} from a dict")
+        for cls, names in tags.items():
+            if names and not any(classes[cls][name].required for name in names):
+                self._watched.setdefault(cls, []).append(_Member(frozenset(names), classes))
+                self._is_nested |= is_nested
 
 
-def _warn(union: list[type], problem: str) -> None:
-    if (key := frozenset(union)) not in _warned:
-        _warned.add(key)
-        _log.warning("the union %s has no tag: %s; %s", " | ".join(one.__name__ for one in union), problem, _HINT)
+def _fields(cls: Any) -> dict[str, Field] | None:
+    """The fields of any class that is stored as a JSON object. A pydantic field's annotation has its settings."""
+    if is_typed_dict(cls):
+        with suppress(NameError):  # a local name, which only pydantic can resolve
+            annotations, required = key_types(cls)
+            hints = typing.get_type_hints(cls, include_extras=True)
+            # A key that may be missing has no default, so it is no tag.
+            return {
+                key: Field(_annotated(one, hints[key]) if key in required else one | None, key in required)
+                for key, one in annotations.items()
+            }
+        return None
+    if not isinstance(cls, type):
+        return None
+    if hasattr(cls, "model_rebuild") and not getattr(cls, "__pydantic_complete__", True):
+        cls.model_rebuild(raise_errors=False)  # resolves the names of classes that were defined after it
+    if (fields := fields_of(cls)) is None:
+        return None
+    settings = getattr(cls, "__pydantic_fields__", {})
+    return {
+        name: one._replace(annotation=_annotated(one.annotation, settings.get(name))) for name, one in fields.items()
+    }
+
+
+def _annotated(annotation: Any, note: Any) -> Any:
+    return typing.Annotated[annotation, note] if _chooses(note) else annotation
 
 
 def _chooses(note: Any) -> bool:
     """Whether this pydantic annotation picks a union's member with a function of the program's."""
     chooser = getattr(note, "discriminator", None)
-    return not isinstance(chooser, str | None) or any(map(_chooses, getattr(note, "metadata", ())))
+    notes = (*getattr(note, "metadata", ()), *getattr(note, "__metadata__", ()))
+    return not isinstance(chooser, str | None) or any(map(_chooses, notes))
 
 
-def _unions(annotation: Any, seen: set[int]) -> Iterator[list[type]]:
-    """Yield the classes of each union that has several, at any depth."""
-    if id(annotation) in seen or any(map(_chooses, getattr(annotation, "__metadata__", ()))):
-        return
-    seen.add(id(annotation))
-    members = members_of(annotation)
-    if len(classes := list(dict.fromkeys(filter(has_fields, members)))) > 1:
-        yield classes
-    for member in members:
-        if hasattr(member, "model_validate_json"):
-            inside = [one.annotation for one in getattr(member, "model_fields", {}).values() if not _chooses(one)]
-        elif has_fields(member):
-            inside = [one.annotation for one in (fields_of(member) or {}).values()]
-        else:
-            inside = list(split(member)[1])
-        for inner in inside:
-            yield from _unions(inner, seen)
+def _check_untagged(found: JsonObject, member: _Member) -> None:
+    problem = f"it lacks the tag {min(member.tags)!r}, and need not be a {name_of(found.cls)}"
+    if found.unknown_keys:
+        raise ValueError(f"{problem}: it has other fields; let its sender write a tag")
+    for rival, fields in member.union.items():
+        if rival is not found.cls and _fits_as_well(fields, member.union[found.cls], found.attributes):
+            raise ValueError(
+                f"{problem}: {name_of(rival)} fits too; remove the tag's default from the class that always had a tag"
+            )
 
 
-def _accepts(reader: type, writer: type) -> bool:
-    """Whether one class has no tag against another, and finds there all the fields that it requires."""
-    ours = fields_of(reader) or {}
-    theirs = fields_of(writer) or {}
-    if has_tag(reader, [writer]):
-        return False
-    if getattr(reader, "model_config", {}).get("extra") == "forbid" and theirs.keys() - ours.keys():
-        return False
-    return all(name in theirs for name, field in ours.items() if field.required)
+def _fits_as_well(theirs: dict[str, Field], ours: dict[str, Field], attributes: set[str]) -> bool:
+    """Whether another class has the stored fields with the same types, and needs no more defaults."""
+    stored = ours.keys() & attributes
+    return (
+        len(theirs) <= len(ours)
+        and all(name in theirs and theirs[name].annotation == ours[name].annotation for name in stored)
+        and all(name in stored for name, field in theirs.items() if field.required)
+    )

@@ -37,7 +37,7 @@ def test_an_edited_file_of_release_3_imports_alike(encoding):
         entry["tags"] = ",".join(entry["tags"])
         del entry["hashing_algorithm"]
     old["policies"][0]["definition"]["ha-mode"] = "all"
-    old["queues"][0] |= {"arguments": [], "durable": "true", "type": "rabbit_quorum_queue"}
+    old["queues"][1] |= {"arguments": [], "durable": "true", "type": "rabbit_stream_queue"}
     plan = plan_of(json.dumps(old, indent="\t", ensure_ascii=False).replace("\n", "\r\n").encode(encoding))
     current = sample()
     current["policies"][0]["apply-to"] = "classic_queues"
