@@ -178,17 +178,22 @@ def test_what_nservicebus_checks_before_it_starts(cluster, http):
         http(f"DELETE /api/{path}", status=204)
 
 
-@pytest.mark.parametrize("default", ["classic", "quorum"])
+@pytest.mark.sweep(quick=1)
+@pytest.mark.parametrize("default", ["quorum", "classic"])
 def test_what_was_declared_reads_back_exactly(http, default):
     """Terraform replaces whatever differs, and a queue then loses its messages."""
     arguments = {"x-max-length": 5, "note": [1.5, {"a": None}]}
     declared = {
-        "queues/plain": DURABLE | {"arguments": {}},
-        "queues/noted": DURABLE | {"arguments": arguments},
-        "queues/typed": DURABLE | {"arguments": {"x-queue-type": default}},
+        "queues/plain": {"durable": True, "arguments": {}},
+        "queues/noted": {"durable": True, "arguments": arguments},
+        "queues/typed": {"durable": True, "arguments": {"x-queue-type": default}},
         "queues/passing": {"durable": False, "auto_delete": False, "arguments": {}},
-        "exchanges/plain": DURABLE | {"type": "topic", "arguments": {}},
-        "exchanges/noted": DURABLE | {"type": "headers", "arguments": arguments | {"alternate-exchange": "plain"}},
+        "exchanges/plain": {"durable": True, "type": "topic", "arguments": {}},
+        "exchanges/noted": {
+            "durable": True,
+            "type": "headers",
+            "arguments": arguments | {"alternate-exchange": "plain"},
+        },
         "policies/all": {"pattern": "", "priority": -1, "definition": {"alternate-exchange": "x", "max-length": 3}},
     }
     http("PUT /api/vhosts/first", {"default_queue_type": default}, 201)
