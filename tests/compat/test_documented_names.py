@@ -15,6 +15,7 @@ REMOVED = {  # until 0.10
     "quorumlog.v1.WorkResponse has lost cooperative=9:8",
     "quorumlog.mirror.v1.DescribeMirrorResponse has lost takes_details=4:8",
     "quorumlog.mirror.v1.DescribeMirrorResponse has lost takes_codes=5:8",
+    "management GET /api/queues/flushed-amqp/orders has lost .arguments.x-queue-type",
 }
 """What is gone on purpose. The changelog has the upgrade step of each."""
 
