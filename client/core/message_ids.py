@@ -1,8 +1,8 @@
 """The header `ql-id`, by which the inbox knows a repeat. A message that is sent with another's gets one of its own.
 
-The new id is a hash of the old one, the topic and the key, so every attempt of a handler gives the same. The value is
-left out, because it may hold the time. The sends are not numbered, because a job that resumes skips some. So a second
-message with the same topic and key would pass for a repeat, and is refused.
+The new id is a hash of the old one, its reader, the topic and the key, so every attempt of a handler gives the same.
+The value is left out, because it may hold the time. The sends are not numbered, because a job that resumes skips some.
+So a second message with the same topic and key would pass for a repeat, and is refused.
 """
 
 import re
@@ -21,6 +21,8 @@ _UNMARKED_MAX = 1024
 class ReceivedId(bytes):
     """The id of one delivery of a message. A retry gets a new object."""
 
+    reader = ""
+    """The queue or consumer group that got it, if any. Two services that get one message must derive different ids."""
     is_in_inbox = False
     """True once `first_time` was asked about this delivery: the handler's transaction then commits only once."""
 
@@ -37,8 +39,8 @@ class ReceivedId(bytes):
         return self
 
     @override
-    def __reduce__(self) -> tuple[type[Self], tuple[bytes]]:
-        return type(self), (bytes(self),)  # `forwards` refers to futures
+    def __reduce__(self) -> tuple[type[Self], tuple[bytes], dict[str, str]]:
+        return type(self), (bytes(self),), {"reader": self.reader}  # `forwards` refers to futures
 
 
 class Forward:
@@ -48,7 +50,7 @@ class Forward:
 
     def __init__(self, source: ReceivedId, topic: str, key: bytes | None) -> None:
         digest = blake2b(digest_size=16)
-        for part in source, str(topic).encode(errors="replace"), key:
+        for part in source, source.reader.encode(errors="replace"), str(topic).encode(errors="replace"), key:
             digest.update(b"-" if part is None else b"%d:" % len(part))
             digest.update(part or b"")
         self.id = digest.hexdigest().encode()

@@ -42,22 +42,27 @@ def is_of_delivery(name: str, value: object) -> bool:
     return name in _OF_REQUEST or (name in MARKED_NAMES and isinstance(value, OfDelivery))
 
 
-def as_received(stored: RecordHeaders) -> RecordHeaders:
-    """Return a message's headers as a program gets them. Call it once for each delivery."""
+def as_received(stored: RecordHeaders, reader: str = "") -> RecordHeaders:
+    """Return a message's headers as a program gets them. Call it once for each delivery; see `ReceivedId.reader`."""
     for name, _ in stored:
         if name in _NOTICED:
-            return _marked(plain_headers(stored))
+            return _marked(plain_headers(stored) if name == ENVELOPE else stored, reader)
     return stored
 
 
-def _marked(headers: RecordHeaders) -> RecordHeaders:
-    of_delivery = _OF_AMQP_DELIVERY if _FROM_AMQP in dict(headers) else _OF_DELIVERY
+def _marked(headers: RecordHeaders, reader: str) -> RecordHeaders:
     marked: list[tuple[str, bytes | None]] = []
-    for name, value in headers:
-        if name == ID_HEADER and value:
-            marked.append((name, ReceivedId(value)))
-        elif name in of_delivery and value is not None:
+    for pair in headers:
+        name, value = pair
+        if name not in MARKED_NAMES or value is None:
+            marked.append(pair)
+        elif name == ID_HEADER and value:
+            received = ReceivedId(value)
+            if reader:
+                received.reader = reader
+            marked.append((name, received))
+        elif name in _OF_DELIVERY or (name in _OF_AMQP_DELIVERY and _FROM_AMQP in dict(headers)):
             marked.append((name, OfDelivery(value)))
         else:
-            marked.append((name, value))
+            marked.append(pair)
     return tuple(marked)

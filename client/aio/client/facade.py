@@ -256,6 +256,7 @@ class Client(ClientBase):
                 any_replica=any_replica,
                 read_uncommitted=isolation == "read_uncommitted",
                 new_chunk=Deserializer(value_codec, key_codec, on_decode_error).chunk,
+                reader="" if group is None else f"group {group}",
             ),
         )
         consumer = make_consumer(self._cluster, settings)

@@ -8,7 +8,7 @@ import math
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import compress
+from itertools import compress, repeat
 from operator import index
 from typing import Any
 
@@ -257,7 +257,7 @@ class Chunk(ParkedChunk):
         else:
             columns, offsets = read_batch(cursor.tp, batch)
         if any(columns.headers):
-            columns = columns._replace(headers=list(map(as_received, columns.headers)))
+            columns = columns._replace(headers=list(map(as_received, columns.headers, repeat(cursor.reader))))
         if not self.valid:  # opening takes long enough for another thread to seek
             return columns, offsets, 0, 0
         first = bisect_left(offsets, position)

@@ -172,6 +172,7 @@ class Cursor:
         "own_commits",
         "parked",
         "parked_bytes",
+        "reader",
         "reading",
         "retry_at",
         "start",
@@ -188,6 +189,8 @@ class Cursor:
         self.tp = tp
         self.topic_id = topic_id
         """Tells the topic from a later one of the same name."""
+        self.reader = ""
+        """See `ReceivedId.reader`."""
         self.active = True
         """False while the consumer does not have the partition."""
         self.generation = 0

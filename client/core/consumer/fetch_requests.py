@@ -35,6 +35,8 @@ class FetchSettings:
     max_wait: float = 0.5
     any_replica: bool = False
     new_chunk: Callable[[Cursor], Chunk] = Chunk
+    reader: str = ""
+    """See `ReceivedId.reader`."""
     read_uncommitted: bool = False
     stop_offsets: dict[int, int] | None = None
     """Stop offsets by partition, if the caller reads a single topic and has already looked them up."""

@@ -109,6 +109,7 @@ class FetchCore:
         if skip_nothing or (start == "latest" and (new_topic or new_partition)):
             start = "earliest"
         cursor = Cursor(tp, topic_id, position, start)
+        cursor.reader = self.settings.reader
         cursor.stop = (self.settings.stop_offsets or {}).get(tp.partition, self.settings.stop_offset)
         if self.settings.before_ms is not None:
             first_ms = cursor.start if isinstance(cursor.start, int) else _EARLIEST_MS

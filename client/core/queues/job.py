@@ -229,7 +229,7 @@ class Job[V = Any, K = Any](Handled):
         if self._values is None:
             self._values = {}
         headers: tuple[tuple[str, bytes | None], ...] = self._values.get("headers") or self._values.setdefault(
-            "headers", as_received(headers_of(self._record))
+            "headers", as_received(headers_of(self._record), f"queue {self.queue}")
         )
         return headers
 

@@ -1,5 +1,6 @@
 """A message that is sent with another's headers is no repeat of it, nor of its siblings."""
 
+import pickle
 import sqlite3
 from contextlib import suppress
 from functools import partial
@@ -55,6 +56,20 @@ def test_each_forwarded_message_has_its_own_id_and_the_same_on_a_retry(db, clien
                     read()
                 read()
     assert [first_time(db, one, name="ledger") for one in records(client, topic)] == [True] * 4 + [False] * 2
+
+
+def test_services_that_forward_one_message_to_one_topic_derive_different_ids(client, topic):
+    billing, shipping = f"{topic}.billing", f"{topic}.shipping"
+    client.queues.create(billing)
+    client.queues.create(shipping, topic=billing)
+    with client.producer() as producer:
+        producer.send(billing, "order", headers={"ql-id": "order-17"}).result()
+        for service in billing, shipping:
+            with client.worker(service) as worker, worker.get() as job:
+                producer.send(topic, service, headers=pickle.loads(pickle.dumps(job.headers)))
+            with client.consumer(billing, group=service) as consumer:
+                producer.send(topic, service, headers=next(consumer).headers)
+    assert len({dict(one.headers)["ql-id"] for one in records(client, topic)}) == 4
 
 
 def test_a_forward_that_was_not_stored_can_be_sent_again(client, topic):
