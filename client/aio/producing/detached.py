@@ -3,7 +3,6 @@
 import asyncio
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from typing import Any, override
@@ -12,8 +11,8 @@ from quorumlog.aio.background import Background
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline
 from quorumlog.aio.producer import Producer
 from quorumlog.aio.producing.conditional import init_producer
-from quorumlog.aio.producing.priorities import priority_refused
-from quorumlog.aio.producing.routes import LIMIT_SECONDS, Route, check_partition_type, keyless, no_partition
+from quorumlog.aio.producing.priorities import highest_priority, priority_refused
+from quorumlog.aio.producing.routes import Route, check_partition_type, keyless, no_partition
 from quorumlog.aio.producing.send_tracer import SendTracer
 from quorumlog.core.arguments import require_text
 from quorumlog.core.producer.batch import Headers, record_size_bytes
@@ -25,7 +24,7 @@ from quorumlog.core.producer.timing import Timing
 from quorumlog.errors import QuorumlogError, UnknownPartition, unexpected
 from quorumlog.futures import BatchCompletion, SendFuture
 from quorumlog.proto.murmur2 import partition_for_key
-from quorumlog.proto.queue_headers import PRIORITY_MAX
+from quorumlog.proto.queue_headers import PRIORITY, PRIORITY_MAX
 from quorumlog.util.clock import monotonic, wall_ms
 from quorumlog.util.durations import When, timestamp_ms
 
@@ -51,9 +50,8 @@ class DetachedProducer(Producer[Any, Any]):
     def _set_up(self, cluster: Cluster) -> None:
         super()._set_up(cluster)
         self._placing: dict[str, Background[None]] = {}
-        self._checking: set[str] = set()
-        """The topics whose priorities are being looked up, by the tasks in `_checks`."""
-        self._checks: set[Background[None]] = set()
+        self._prioritized: set[str] = set()
+        """The topics that were sent to with `priority=`. Their lookup includes the priorities of their queues."""
         self._holding = HoldingCore(self._settings, cluster.rng, cluster.trouble.last_error)
         self._sending = self._attach(self._holding, self._loop)
         self._sending.on_pass = self._holding.request_lookups
@@ -87,7 +85,10 @@ class DetachedProducer(Producer[Any, Any]):
         if self._holding.cut is not None:
             value, key = check_record(value, key)
             value = self._holding.fitted(topic, value, key, headers, looked_up=topic in self._routes)
-        if half or topic not in self._holding.held:
+        must_hold = topic in self._holding.held or (
+            topic in self._prioritized and not super()._may_skip_priority_check(topic, _priority_of(headers))
+        )
+        if half or not must_hold:
             future = super()._buffer(topic, value, key, headers, partition, timestamp, timing, now)
             if half or future is not None:
                 return future
@@ -141,15 +142,10 @@ class DetachedProducer(Producer[Any, Any]):
 
     @override
     def _may_skip_priority_check(self, topic: str, priority: int) -> bool:
-        """Always True, because no send waits for a lookup. Raises InvalidRequest once the lookup has shown a reason."""
-        route = self._routes.get(topic)
-        highest = None if route is None else route.priority_max
-        if (highest is None or priority > highest) and topic not in self._checking:
-            self._checking.add(topic)
-            with suppress(RuntimeError):  # the loop is closed
-                self._loop.call_soon_threadsafe(self._start_checking, topic, context=Context())
-        if highest is not None and priority > highest:
-            raise priority_refused(topic, priority, highest)
+        """Always True, because no send waits for a lookup. The record is held instead, and may then fail."""
+        if not super()._may_skip_priority_check(topic, priority):
+            self._prioritized.add(topic)
+            self._bursts.pop(topic, None)
         return True
 
     @override
@@ -163,18 +159,6 @@ class DetachedProducer(Producer[Any, Any]):
         self._check_usable()
         self._cluster.pool.check_loop()
         await self._wait_for_room(topic, deadline, seen)
-
-    def _start_checking(self, topic: str) -> None:
-        async def check() -> None:
-            with suppress(QuorumlogError):  # the sends report what is wrong
-                await self._check_priority(topic, PRIORITY_MAX, Deadline(ATTEMPT_SECONDS))
-            await asyncio.sleep(LIMIT_SECONDS)  # so that refused sends do not ask all the time
-            self._checking.discard(topic)
-
-        if not self._closed:
-            task = Background(check)
-            self._checks.add(task)
-            task.add_done_callback(self._checks.discard)
 
     def _start_placing(self, topic: str) -> None:
         if not self._closed and topic not in self._placing:
@@ -195,6 +179,9 @@ class DetachedProducer(Producer[Any, Any]):
         earlier = core.seal(topic)  # the program may create the topic before it sends more
         try:
             await self._add_route(topic, Deadline(ATTEMPT_SECONDS))
+            if topic in self._prioritized:
+                highest = await highest_priority(self._cluster, topic, PRIORITY_MAX, Deadline(ATTEMPT_SECONDS))
+                self._routes[topic].priority_max = highest
         except QuorumlogError as error:
             if error.may_pass:
                 core.lookup_error = error
@@ -205,6 +192,9 @@ class DetachedProducer(Producer[Any, Any]):
                 return
         route, core.lookup_error = self._routes[topic], None
         while batches := core.held.get(topic):
+            if topic in self._prioritized and route.priority_max is None:
+                await asyncio.sleep(RETRY_SECONDS)
+                return  # the next lookup includes the priorities
             held = batches[0]
             route.sticky_bytes += held.size_bytes
             if route.sticky_bytes > core.batch_limit:
@@ -227,7 +217,7 @@ class DetachedProducer(Producer[Any, Any]):
 
     @override
     async def _shut(self) -> None:
-        tasks = [*self._placing.values(), *self._checks]
+        tasks = list(self._placing.values())
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -244,7 +234,14 @@ def _requested(topic: str, partition: int | None) -> int:
     return partition
 
 
-def _partition_of(route: Route, held: HeldBatch, key: bytes | None) -> int:
+def _priority_of(headers: Headers) -> int:
+    text = dict(headers).get(PRIORITY) or b""
+    return int(text) if text.isdigit() and len(text) <= len(str(PRIORITY_MAX)) else 0
+
+
+def _partition_of(route: Route, held: HeldBatch, key: bytes | None, headers: Headers) -> int:
+    if route.priority_max is not None and (priority := _priority_of(headers)) > route.priority_max:
+        raise priority_refused(held.topic, priority, route.priority_max)
     if key is None and route.compacted:
         raise keyless(held.topic)
     if held.partition >= route.partitioner.count:

@@ -151,8 +151,8 @@ class HoldingCore(ProducerCore):
                 batches[-1].sealed = True
             return batches
 
-    def place(self, held: HeldBatch, topic_id: bytes, partition_of: Callable[[bytes | None], int]) -> None:
-        """Move a topic's oldest held batch to its partitions. `partition_of` takes a key, and may refuse the record."""
+    def place(self, held: HeldBatch, topic_id: bytes, partition_of: Callable[[bytes | None, Headers], int]) -> None:
+        """Move a topic's oldest held batch to its partitions. `partition_of` may refuse a record."""
         topic, refused = held.topic, dict[str, tuple[PendingBatch, QuorumlogError]]()
         with self._settling():
             for at, whole in enumerate(held.values):
@@ -163,7 +163,7 @@ class HoldingCore(ProducerCore):
                 try:
                     if size > self.record_size_max(topic):
                         raise too_large(topic, size, self.record_size_max(topic))
-                    batch = self._batch_for(held, topic_id, partition_of(key), size)
+                    batch = self._batch_for(held, topic_id, partition_of(key, headers), size)
                 except QuorumlogError as error:
                     batch, _ = refused.setdefault(error.message, (held._empty(), error))
                 index = batch.add(value, key, headers, held.timestamps_ms[at], size)

@@ -202,7 +202,7 @@ def test_a_running_worker_serves_added_partitions(cluster, client, name, monkeyp
 def test_a_priority_that_no_queue_has_is_refused(client, name):
     topic = client.topics.create(f"{name}-topic", partitions=1).name
     client.queues.create(name)
-    with client.producer() as producer, client.producer(detached=True) as detached:
+    with client.producer() as producer:
         producer.send(name, b"plain", priority=0)
         with pytest.raises(quorumlog.InvalidRequest, match="priorit"):
             producer.send(name, b"refused", priority=1)
@@ -211,12 +211,7 @@ def test_a_priority_that_no_queue_has_is_refused(client, name):
         with pytest.raises(quorumlog.InvalidRequest, match="priorit"):
             producer.send(name, b"refused", priority=4)
         producer.send(topic, b"a queue may follow", priority=9)
-
-        def is_refused():
-            try:
-                detached.send(f"{name}.dead", b"", priority=1)
-            except quorumlog.InvalidRequest:
-                return True
-
-        until(is_refused)
-    assert take(client, name, 2) == [b"plain", b"urgent"]
+    with pytest.raises(quorumlog.DeliveryFailed, match="priorit"), client.producer(detached=True) as detached:
+        detached.send(name, b"detached", priority=3).result()
+        detached.send(name, b"refused", priority=4)
+    assert take(client, name, 3) == [b"plain", b"urgent", b"detached"]
