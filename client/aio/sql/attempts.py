@@ -48,7 +48,7 @@ class _Entry:
         self.attempt = attempt
         self.row = InboxRow(name, message_id, 0)
         """Its number is 0 until `mark`."""
-        self.thread, self.task = _runner()
+        self.thread, self.task = runner()
         self.busy = threading.Lock()
         """Held while this entry is written, checked or rolled back."""
         self.savepoint: str | None = None
@@ -101,7 +101,7 @@ class _Entry:
 
     def may_still_run(self) -> bool:
         """Whether the code that made it may still be using the connection."""
-        thread, task = _runner()
+        thread, task = runner()
         return self.thread != thread or not (self.task is None or self.task is task or self.task.done())
 
 
@@ -233,7 +233,7 @@ class Attempt:
             if has_news and earlier.busy.acquire(blocking=False):
                 try:
                     is_open = await earlier.is_uncommitted(database)
-                    encloses = (earlier.thread, earlier.task) == _runner() and not other._failed
+                    encloses = (earlier.thread, earlier.task) == runner() and not other._failed
                     if (not is_open or other._returned or encloses) and _replace(database, earlier, entry):
                         self._passed_on.discard(database.identity)
                         if not is_open:
@@ -370,7 +370,8 @@ def _replace(database: Database, old: _Entry | None, new: _Entry | None) -> bool
         return True
 
 
-def _runner() -> tuple[int, asyncio.Task[object] | None]:
+def runner() -> tuple[int, asyncio.Task[object] | None]:
+    """Return the calling thread and task."""
     return threading.get_ident(), None if running_loop() is None else asyncio.current_task()
 
 

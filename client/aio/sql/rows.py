@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from quorumlog.aio.sql import schema
 from quorumlog.aio.sql.drivers import Database
+from quorumlog.aio.sql.rollbacks import Insertion
 from quorumlog.aio.telemetry.switch import with_current_trace
 from quorumlog.core.message_ids import ID_HEADER
 from quorumlog.core.producer.batch import Headers
@@ -80,7 +81,12 @@ async def add_row(
         pairs += ((_CHECK_PRIORITY, None),)
     # After `first_time`, the transaction commits only once, so each of its rows is a new message.
     if type(given) is ForwardedHeaders and not given.source.is_in_inbox:
-        with given.forward(topic, key) as forward:
+        forward = given.forward(topic, key)
+        earlier = given.source.forwards.get(forward.id)
+        if earlier is not None and isinstance(earlier.is_undone, Insertion):
+            await earlier.is_undone.check(database)
+        with forward:
+            forward.is_undone = Insertion(forward.id.decode())
             return await _insert(database, forward.id.decode(), topic, key, value, pairs, at)
     return await _insert(database, _own_id(given) or secrets.token_hex(16), topic, key, value, pairs, at)
 

@@ -108,6 +108,20 @@ def test_the_outbox_derives_an_id_unless_the_inbox_guards_the_transaction(db):
 
 
 @on_sqlite
+@pytest.mark.parametrize("keep_sent", ["1d", None])
+def test_the_outbox_takes_a_forward_again_only_after_a_rollback(db, client, topic, keep_sent):
+    send = partial(Outbox().send, db, topic, headers=as_received((("ql-id", b"17"),)))
+    rolled_back = send("first try")
+    db.rollback()
+    with db:
+        assert send("second try") == rolled_back
+    path = db.execute("pragma database_list").fetchone()[2]
+    assert relay(client, partial(sqlite3.connect, path), name=topic, until_idle=True, keep_sent=keep_sent) == 1
+    with pytest.raises(InvalidRequest, match="ql-id"):
+        send("a second message")
+
+
+@on_sqlite
 def test_a_row_with_a_priority_that_its_queue_lacks_is_refused(db, client, topic):
     client.queues.create(queue := f"{topic}.plain")
     with db:
