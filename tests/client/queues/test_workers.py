@@ -211,7 +211,9 @@ def test_a_priority_that_no_queue_has_is_refused(client, name):
         with pytest.raises(quorumlog.InvalidRequest, match="priorit"):
             producer.send(name, b"refused", priority=4)
         producer.send(topic, b"a queue may follow", priority=9)
-    with pytest.raises(quorumlog.DeliveryFailed, match="priorit"), client.producer(detached=True) as detached:
-        detached.send(name, b"detached", priority=3).result()
-        detached.send(name, b"refused", priority=4)
+    detached = client.producer(detached=True)
+    detached.send(name, b"refused", priority=4)
+    detached.send(name, b"detached", priority=3)
+    with pytest.raises(quorumlog.DeliveryFailed, match="priorit"):
+        detached.close()
     assert take(client, name, 3) == [b"plain", b"urgent", b"detached"]
