@@ -158,8 +158,12 @@ def check_the_release_is_refused(release, cluster, client):
     assert node.status().state == "waiting"
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.timeout(600)
-def test_a_rolling_upgrade_under_load_loses_nothing_and_can_be_undone_until_the_level_is_raised(release, make_cluster):
+@pytest.mark.parametrize("undone", [1, 3])
+def test_a_rolling_upgrade_under_load_loses_nothing_and_can_be_undone_until_the_level_is_raised(
+    release, make_cluster, undone
+):
     cluster, level = make_cluster(), release.facts.level
     for node in cluster.processes:
         install(node, release)
@@ -170,12 +174,12 @@ def test_a_rolling_upgrade_under_load_loses_nothing_and_can_be_undone_until_the_
                 restart(cluster, node)
                 wait_for_writes()
 
-            for node in cluster.processes:
+            for node in cluster.processes[:undone]:
                 restart(cluster, node, release)
                 wait_for_writes()
             assert client.cluster.status().feature_level == level
 
-            for node in cluster.processes:
+            for node in cluster.processes[:undone]:
                 restart(cluster, node)
             upgraded = json.loads(cli(cluster, "cluster", "upgrade", "--output", "json"))
             assert upgraded == {"previous_feature_level": level, "feature_level": NEWEST, "dry_run": False}

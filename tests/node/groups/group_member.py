@@ -1,7 +1,6 @@
-"""A member of a group: writes every record it has handled as a line into a file, until it is stopped or killed."""
+"""A member of a group: writes every record it has handled as a line into a file, until it is killed."""
 
 import asyncio
-import signal
 import sys
 from pathlib import Path
 
@@ -9,20 +8,14 @@ from quorumlog import aio
 
 
 async def consume(bootstrap: str, topic: str, group: str, path: Path) -> None:
-    this = asyncio.current_task()
-    assert this is not None
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, this.cancel)
     async with (
         aio.connect(bootstrap) as client,
         client.consumer(topic, group=group, session_timeout=2.0) as consumer,
     ):
         with path.open("a", buffering=1) as handled:
-            try:
-                async for record in consumer:
-                    assert record.value is not None
-                    handled.write(f"{record.partition} {record.offset} {record.value.decode()}\n")
-            except asyncio.CancelledError:
-                this.uncancel()  # asked to stop: leave the group in order
+            async for record in consumer:
+                assert record.value is not None
+                handled.write(f"{record.partition} {record.offset} {record.value.decode()}\n")
 
 
 if __name__ == "__main__":
