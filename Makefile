@@ -208,7 +208,7 @@ CHAOS := $(BIN)/quorumlog chaos run --faults all
 chaos: SEED := $(or $(SEED),1)
 chaos: setup ## two runs of real processes under a mix of all faults, kept in chaos-runs/; SEED=k takes other schedules
 	rm -rf chaos-runs/log chaos-runs/mixed
-	$(CHAOS) --directory chaos-runs/log --seed $$(($(SEED) + 1)) --seconds 40 --workloads log,groups,metadata,pipeline
+	$(CHAOS) --directory chaos-runs/log --seed $$(($(SEED) + 3)) --seconds 40 --workloads log,groups,metadata,pipeline
 	$(CHAOS) --directory chaos-runs/mixed --seed $(SEED) --seconds 100 --workloads mixed
 
 chaos-long: setup ## RUNS=n AT_ONCE=k: runs of two minutes, each fault alone and in pairs; resumable
