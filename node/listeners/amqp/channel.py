@@ -240,6 +240,7 @@ class Channel:
             self._on_ended(self)
             # These refer to the channel, and would keep it and its connection in memory.
             self._handlers.clear()
+            self.consuming.delivering.close()
             del self.publishing
             del self.consuming
 

@@ -482,4 +482,3 @@ class Consuming:
         for subscription in list(self._subscriptions):
             subscription.end()
             self._forget(subscription)
-        self.delivering.close()
