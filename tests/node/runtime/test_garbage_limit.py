@@ -1,13 +1,15 @@
-"""Garbage in reference cycles is collected once it takes a share of the node's memory, however old it is."""
+"""Garbage in reference cycles is collected however old it is, but a long pause needs low memory."""
 
 import gc
 import weakref
 
 import pytest
 
-from quorumlog.node.runtime.garbage import BLOCK_BYTES, GARBAGE_SHARE, GarbageLimit
+from quorumlog.node.runtime import garbage
+from quorumlog.node.runtime.garbage import BLOCK_BYTES, LARGE_HEAP_GROWTH_SHARE, GarbageLimit
 
 BLOCKS_MAX = 20_000
+MEMORY_BYTES = int(BLOCKS_MAX * BLOCK_BYTES / LARGE_HEAP_GROWTH_SHARE)
 
 
 class Cycle:
@@ -17,10 +19,13 @@ class Cycle:
 
 
 @pytest.fixture
-def limit():
+def limit(monkeypatch):
+    monkeypatch.setattr(garbage, "SMALL_HEAP_GROWTH_BLOCKS", BLOCKS_MAX)
+    monkeypatch.setattr(garbage, "SMALL_HEAP_BLOCKS_MAX", 4 * BLOCKS_MAX)
+    monkeypatch.setattr(garbage, "resident_bytes", lambda: MEMORY_BYTES // 4)
     gc.collect()
     gc.disable()
-    yield GarbageLimit(int(BLOCKS_MAX * BLOCK_BYTES / GARBAGE_SHARE))
+    yield GarbageLimit(MEMORY_BYTES)
     gc.enable()
 
 
@@ -54,3 +59,16 @@ def test_live_objects_are_searched_only_once(limit):
     old = old_garbage(1)
     limit.check()
     assert old() is not None
+
+
+def test_a_large_heap_is_searched_only_when_memory_is_low_and_then_once(limit, monkeypatch):
+    _live = Cycle(5 * BLOCKS_MAX)
+    first = old_garbage(2 * BLOCKS_MAX)
+    limit.check()
+    assert first() is not None
+    monkeypatch.setattr(garbage, "resident_bytes", lambda: MEMORY_BYTES)
+    limit.check()
+    assert first() is None
+    second = old_garbage(1)
+    limit.check()
+    assert second() is not None
