@@ -8,15 +8,22 @@ from quorumlog.node.amqp.route_permissions import RoutePermissions
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.security.principals import as_deleted
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ChangeSecurity
 
 _STOPS: Final = {
-    "binding": "stops, so new messages no longer go there",
-    "alternate": "stops, so new messages no longer go there",
+    "binding": "stops, and a publish that has no other route is nacked",
+    "alternate": "stops, and a publish that has no other route is nacked",
     "dead_letter_exchange": "stops, and its dead letters wait",
     "dead_letter_queue": "stops, and its dead letters wait",
 }
 """By kind of route."""
+
+
+def stopped_by_deletion(exchange: str) -> pb.Error:
+    """Why a stored message waits, or a new one is refused. RabbitMQ would have routed it, so it must not be dropped."""
+    message = f"the route through exchange {exchange!r} was set up by a user who is deleted"
+    return make_error(pb.UNKNOWN_QUEUE, message, hint="quorumlog doctor says how to take it over or remove it")
 
 
 def routes_after(catalogue: CatalogueState, users: Collection[str], change: ChangeSecurity) -> list[pb.UserRoute]:

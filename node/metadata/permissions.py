@@ -95,8 +95,8 @@ def route_is_permitted(catalogue: CatalogueState, maker: str, needs: Sequence[Ne
     """Whether a stored route may carry messages. `ends` name the queues or exchanges that it belongs to.
 
     A route uses its maker's current permissions. Replacing a user must not lose messages, so if the maker is unknown or
-    has lost all access to `ends`, the permissions of the owners of `ends` apply instead. Without owners, only a route
-    that never had a maker goes on.
+    has lost all access to `ends`, the permissions of the owners of `ends` apply instead. A deleted maker's successor
+    may lack create, so an end without owners then has its readers. With nobody, only a route without a maker goes on.
     """
     if permits(catalogue, maker, *needs):
         return True
@@ -105,8 +105,11 @@ def route_is_permitted(catalogue: CatalogueState, maker: str, needs: Sequence[Ne
         policy.allows(maker, USE, end.resource_type, end.name, end.amqp) for end in ends
     ):
         return False
-    owners = [owner for end in ends for owner in policy.owners(end.resource_type, end.name, end.amqp)]
-    return any(permits(catalogue, owner, *needs) for owner in owners) if owners else not maker
+    heirs: list[str] = []
+    for end in ends:
+        resource = end.resource_type, end.name, end.amqp
+        heirs += policy.owners(*resource) or (policy.readers(*resource) if is_gone(catalogue, maker) else ())
+    return any(permits(catalogue, heir, *needs) for heir in heirs) if heirs else not maker
 
 
 def dead_letter_refusal(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | None:

@@ -73,5 +73,5 @@ def _replacing(state: SecurityState, name: str, credentials: list[pb.ScramCreden
 def _cannot_tell(name: str, new: str, stored: str) -> pb.Error:
     """Keeping the stored credential might keep an old password, and ending it would shut out all the user's clients."""
     message = f"user {name!r} has only a {stored} credential, and the node cannot tell whether {new} has its password"
-    hint = f"set both mechanisms in one request, or delete {stored} in the request that sets {new}"
+    hint = f"set both in one request; or, from feature level 15, set {stored} again and then {new} within a minute"
     return make_error(pb.INVALID_REQUEST, message, hint=hint)

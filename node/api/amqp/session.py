@@ -12,6 +12,7 @@ from quorumlog.node.amqp.arguments import log_unapplied, set_exchange_arguments,
 from quorumlog.node.amqp.decisions import is_declared
 from quorumlog.node.amqp.equivalence import check_same_queue
 from quorumlog.node.amqp.errors import AmqpError, ReplyCode, from_error, not_found
+from quorumlog.node.amqp.leavers_routes import stopped_by_deletion
 from quorumlog.node.amqp.message import AmqpMessage
 from quorumlog.node.amqp.policies import check_policy
 from quorumlog.node.amqp.routing import REPLY_TO, Queue, RouteTarget, vhost_tag
@@ -389,6 +390,13 @@ class AmqpSession:
         if exchange is None:
             raise not_found("exchange", self.vhost, name)
         return []
+
+    def stopped_route(self, message: AmqpMessage, keys: list[bytes]) -> pb.Error | None:
+        """For a message without targets: the refusal, if it would have some but for the deletion of a user."""
+        name = to_text(message.exchange)
+        if self._api.access.enabled and self._cluster.routes.without_deletions.route(self.vhost, name, message, keys):
+            return stopped_by_deletion(name)
+        return None
 
     def _check_targets(
         self, exchange: str, message: AmqpMessage, keys: list[bytes], targets: list[RouteTarget]

@@ -7,6 +7,7 @@ from typing import Final
 
 from quorumlog.common.amqp.arguments import STRATEGY
 from quorumlog.node.amqp.dead_letters import dead_letter_record, make_dead_letter
+from quorumlog.node.amqp.leavers_routes import stopped_by_deletion
 from quorumlog.node.amqp.message import KEYS_BYTES_MAX, AmqpMessage, from_record
 from quorumlog.node.amqp.routing import Queue, RouteTarget
 from quorumlog.node.broker.amqp.cluster import Cluster
@@ -136,12 +137,6 @@ def usable_keys(message: AmqpMessage) -> list[bytes]:
     """Its routing keys; only the first if they are longer than AMQP allows, which another protocol can write."""
     keys = message.routing_keys()
     return keys[:1] if len(b".".join(keys)) > KEYS_BYTES_MAX else keys
-
-
-def stopped_by_deletion(exchange: str) -> pb.Error:
-    """Why a stored message waits. RabbitMQ would have routed it, so it must not be dropped."""
-    message = f"their route through exchange {exchange!r} was set up by a user who is deleted"
-    return make_error(pb.NOT_AUTHORIZED, message, hint="quorumlog doctor names the route, and how to take it over")
 
 
 def dead_letters_overflow(queue: Queue) -> bool:

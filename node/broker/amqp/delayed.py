@@ -3,17 +3,11 @@
 from functools import partial
 
 from quorumlog.common.amqp.arguments import DELAYED_PREFIX
+from quorumlog.node.amqp.leavers_routes import stopped_by_deletion
 from quorumlog.node.amqp.message import from_record
 from quorumlog.node.amqp.routing import Queue, RouteTarget
 from quorumlog.node.broker.amqp.cluster import Cluster
-from quorumlog.node.broker.amqp.dead_letters import (
-    DeadLetterRouter,
-    Results,
-    Write,
-    dead_letters_overflow,
-    stopped_by_deletion,
-    usable_keys,
-)
+from quorumlog.node.broker.amqp.dead_letters import DeadLetterRouter, Results, Write, dead_letters_overflow, usable_keys
 from quorumlog.node.broker.core.cluster.propagation import PROPAGATION_SECONDS
 from quorumlog.node.broker.produce.exemptions import Exempt, size_exemption
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX

@@ -157,6 +157,8 @@ class Publishing:
         """Returns whether the next message must wait: it could overtake this one, or too many are unanswered."""
         targets = run.targets
         permit = run.permit
+        if not (targets or mandatory) and self._refuse_if_stopped(message, run.keys):
+            return False
         if self.transaction is None:
             over_limit = self._client.transient_bytes >= TRANSIENT_BYTES_MAX  # it was read while the channel waited
             self._store(message, targets, mandatory, permit)
@@ -164,6 +166,18 @@ class Publishing:
         self.transaction.append((message, targets, mandatory, permit))
         self._client.keep(_size_of(message) + 8 * len(targets))
         return False
+
+    def _refuse_if_stopped(self, message: AmqpMessage, keys: list[bytes]) -> bool:
+        """Never confirm or commit a message that is unroutable only because a user was deleted."""
+        is_answered = self.confirming or self.transaction is not None
+        if not is_answered or (error := self._client.session.stopped_route(message, keys)) is None:
+            return False
+        if self.transaction is not None:
+            raise from_error(error, ReplyCode.PRECONDITION_FAILED)
+        self._last_tag += 1
+        self._in_flight += 1
+        self._on_stored(self._last_tag, 0, error)
+        return True
 
     def _store(self, message: AmqpMessage, targets: list[RouteTarget], mandatory: bool, permit: Permit) -> None:
         client = self._client

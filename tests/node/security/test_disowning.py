@@ -53,13 +53,14 @@ def test_only_what_the_present_user_of_a_name_has_made_runs(seed):
     rng = random.Random(seed)
     catalogue = Catalogue()
     catalogue.founding = Founding(cluster_id=b"c")
-    everyone = [acl("*", operation, kind) for operation in ("read", "write") for kind in ("topic", "exchange")]
-    alter(catalogue, 1, enabled=True, add_acls=[acl("root", "all", "cluster"), *everyone])
+    alter(catalogue, 1, enabled=True, add_acls=[acl("root", "all", "cluster")])
     makers, timers, orphans = {}, {}, set()
     for now_ms in range(2, 80):
         user, name = rng.choice(USERS), rng.choice("abcd")
         if user not in catalogue.security.users:
-            alter(catalogue, now_ms, create_users=[pb.User(name=user, credentials=CREDENTIALS)])
+            # No route passes to an administrator, so only the name could give it one.
+            acls = [acl(user, "all", kind) for kind in ("cluster", "topic", "exchange")]
+            alter(catalogue, now_ms, create_users=[pb.User(name=user, credentials=CREDENTIALS)], add_acls=acls)
         elif rng.random() < 0.3:
             alter(catalogue, now_ms, delete_users=[user])
             orphans |= {one for one, maker in makers.items() if maker == user}

@@ -189,7 +189,7 @@ def test_accepted_messages_wait_while_the_route_of_a_deleted_user_is_stopped(sit
     dying = shop if stopped == "dead-letter exchange" else bank
     dying.queue_declare(f"{own}.first", durable=True, arguments={DLX: own, "x-message-ttl": 0})
     site.native.users.delete(leaver)
-    namesake = [acl_to_wire(acl_of(leaver, f"{may} {kind} {own}*")) for may in ("read", "write") for kind in KINDS]
+    namesake = [acl_to_wire(acl_of(leaver, f"read {kind} {own}*")) for kind in KINDS]
     site.rpc("AlterSecurity", "admin", create_users=[{"name": leaver, "credentials": CREDENTIALS}], add_acls=namesake)
 
     if is_delayed:
@@ -229,6 +229,29 @@ def test_deleting_a_user_shows_what_runs_as_that_user(site, amqp, client):
     assert [is_routed(amqp("admin"), name) for name in (own, shared)] == [False, True]
     (schedule,) = site.native.schedules.list(f"{own}.ticks")
     assert (schedule.suspended, schedule.owner) == (True, f"deleted:{leaver}")
+
+
+def test_replacing_the_user_of_a_binding_loses_no_confirmed_publish(site, amqp):
+    own, bank = fresh(), amqp("admin")
+    bank.exchange_declare(own, "direct")
+    bank.queue_declare(own)
+    grants = f"read exchange {own}", f"read topic {own}", f"write topic {own}"
+    amqp(old := site.user(*grants)).queue_bind(own, own, "bound")
+    site.user(f"read topic {own}")  # who may not read the exchange
+    site.native.users.delete(old)
+
+    with pytest.raises(pika.exceptions.NackError):
+        bank.basic_publish(own, "bound", b"nacked")
+    bank.basic_publish(own, "never bound", b"unroutable")
+    transacted = bank.connection.channel()
+    transacted.tx_select()
+    transacted.basic_publish(own, "bound", b"refused")
+    with pytest.raises(ChannelClosedByBroker, match="406"):
+        transacted.tx_commit()
+
+    site.user(*grants)
+    bank.basic_publish(own, "bound", b"v")
+    assert next_body(bank, own) == b"v"
 
 
 def test_a_binding_passes_from_a_deleted_user_to_the_owners_of_its_queue(site, amqp):
