@@ -1,5 +1,6 @@
 """Says what the deletion of users does to the routes that they have set up."""
 
+from collections import Counter
 from collections.abc import Collection
 from copy import copy
 from typing import Final
@@ -32,7 +33,7 @@ def routes_after(catalogue: CatalogueState, users: Collection[str], change: Chan
         return []
     later = copy(catalogue)
     later.security = catalogue.security.after(change)
-    found = []
+    counts = Counter[tuple[bool, str]]()  # bindings that differ only in their keys read the same
     for now, then in zip(RoutePermissions(catalogue).stored(), RoutePermissions(later).stored(), strict=True):
         if now.maker not in users:
             continue
@@ -45,5 +46,9 @@ def routes_after(catalogue: CatalogueState, users: Collection[str], change: Chan
             fate = "goes on, because it does not depend on this user"
         else:
             fate = "was suspended, and carries messages again with the permissions of its other owners"
-        found.append(pb.UserRoute(stops=stops, text=f"{now.name} {fate}"))
+        counts[stops, f"{now.name} {fate}"] += 1
+    found = [
+        pb.UserRoute(stops=stops, text=text if count == 1 else f"{text} ({count} such routes)")
+        for (stops, text), count in counts.items()
+    ]
     return sorted(found, key=lambda one: (not one.stops, one.text))

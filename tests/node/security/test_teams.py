@@ -215,6 +215,7 @@ def test_deleting_a_user_shows_what_runs_as_that_user(site, amqp, client):
         shop.exchange_declare(name, "fanout")
         shop.queue_declare(name, durable=True)
         shop.queue_bind(name, name)
+        shop.queue_bind(name, name, "listed with the first")
     site.native.topics.create(f"{own}.ticks", partitions=1)
     client(leaver).schedules.put("nightly", f"{own}.ticks", b"v", cron="@yearly")
     console = Http(site.node(1).address("console_address"), f"admin:{PASSWORD}")
