@@ -90,6 +90,7 @@ def test_a_hidden_union_or_a_weak_tag_is_refused(annotation):
     "annotation",
     [
         Cat | str | list[Dog] | None,
+        Cat | list[Cat] | dict[str, Cat],
         tuple[Cat, Dog],
         model("Forest", [("tree", Tree)]),
         list[Annotated[Choices, CHOOSER] | None],

@@ -6,14 +6,16 @@ tags: Literal fields with values of their own. Records from before the tags are 
 
 import json
 import typing
-from collections import abc
+from collections import abc, deque
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import is_dataclass
 from itertools import combinations
 from typing import Any, NamedTuple
 
 from quorumlog.util.codec_checks.classes import Field, fields_of, name_of, tags_between, tags_of
 from quorumlog.util.codec_checks.dropped_fields import JsonObject, json_objects
+from quorumlog.util.codec_checks.exact_types import SCALARS
 from quorumlog.util.typed_json import is_typed_dict, key_types, split
 
 
@@ -58,13 +60,35 @@ class UnionCheck:
         """Raise ValueError if `value` has a class that its JSON leaves in doubt. `stored` is `data`, parsed."""
         if not self._watched:
             return
+        if stored is not None and not self._is_nested:  # the usual case needs no walk
+            members = self._watched.get(type(value), ())
+            if not any(member.tags.isdisjoint(stored) for member in members):
+                return
         with suppress(RecursionError):  # pydantic can go deeper than this check
+            if self._by_pydantic and not self._may_lack_tag(value):
+                return
             for one in json_objects(json.loads(data) if stored is None else stored, value):
                 for member in self._watched.get(one.cls, ()):
                     if member.tags.isdisjoint(one.attributes):
                         _check_untagged(one, member)
                 if not self._is_nested:
                     return
+
+    def _may_lack_tag(self, value: Any) -> bool:
+        """A pydantic model knows which fields it was given, which is far cheaper to ask than its JSON."""
+        parts: abc.Iterable[Any]
+        if isinstance(value, list | tuple | deque):
+            parts = value
+        elif isinstance(value, dict):
+            parts = value.values()
+        elif (given := getattr(value, "__pydantic_fields_set__", None)) is not None:
+            for member in self._watched.get(type(value), ()):
+                if member.tags.isdisjoint(given):
+                    return True
+            parts = vars(value).values()
+        else:
+            return is_dataclass(value)
+        return any(self._may_lack_tag(part) for part in parts if type(part) not in SCALARS)
 
     def _visit(self, annotations: list[Any], *, is_nested: bool) -> None:
         """Check the types that may stand in one place of the JSON, and then the places below it."""
@@ -89,7 +113,8 @@ class UnionCheck:
                 values += arguments[1:] or [Any]
             elif isinstance(origin, type):
                 items[None] += arguments[:1]
-        self._check_union(classes, has_mapping=bool(values), is_nested=is_nested)
+        has_mapping = any(_fields(split(one)[0]) is None for one in values)  # a dict of one class is no catch-all
+        self._check_union(classes, has_mapping=has_mapping, is_nested=is_nested)
         below = [[field.annotation] for fields in classes.values() for field in fields.values()]
         below += [found if index is None else found + items[None] for index, found in items.items()]
         for inner in (*below, values):
