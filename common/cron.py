@@ -1,6 +1,7 @@
-"""The fields of a cron rule, and the rules that would run at other times than they say. Such a rule is not stored."""
+"""The fields of a cron rule, and the rules that are refused or get a remark."""
 
 import re
+from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 
@@ -40,7 +41,7 @@ FIELDS: Final = (
 )
 """A rule of five fields lacks the first."""
 
-_STEP: Final = re.compile(r"(?P<first>[^/-]+)(?:-(?P<last>[^/-]+))?/0*(?P<step>[1-9][0-9]{0,255})")
+_STEP: Final = re.compile(r"(?P<start>[^/]+)/0*(?P<step>[1-9][0-9]{0,255})")
 _WEEKDAY_NUMBER: Final = re.compile(r"(?<![#/0-9])[0-7](?![0-9])")
 _WEEKS: Final = {"1-7": 1, "8-14": 2, "15-21": 3, "22-28": 4, "29-31": 5}
 """The days of the month among which each weekday comes for the nth time."""
@@ -54,39 +55,48 @@ class Misleading(NamedTuple):
 
 
 def find_misleading(rule: str) -> Misleading | None:
-    """Check a rule as the user wrote it. One that is not valid at all may pass."""
+    """Find what keeps a rule, as the user wrote it, from doing what it says. One that is not valid at all may pass."""
     parts = rule.split()
     if len(parts) not in (5, 6):
         return None
-    found = _either_day(parts) or _quartz_weekdays(parts)
-    for part, field in zip(parts, FIELDS[-len(parts) :], strict=True):
-        for term in part.split(","):
-            found = found or _false_step(term, field)
+    found = _quartz_weekdays(parts)
+    for field, start, step in _steps(parts):
+        found = found or _impossible_step(field, start, step)
     return found and Misleading(f"cron rule {' '.join(parts)!r} {found.message}", found.hint)
 
 
-def _false_step(term: str, field: CronField) -> Misleading | None:
-    """A step is no interval: `*/45` in the minutes runs at :00 and :45 of each hour."""
-    if not (match := _STEP.fullmatch(term)) or (step := int(match["step"])) == 1:
-        return None
+def remarks_on(rule: str) -> list[str]:
+    """Say where a rule runs as in any crontab, but perhaps not as its author expects."""
+    parts = rule.split()
+    if len(parts) not in (5, 6):
+        return []
+    remarks = [
+        f"does not run every {step} {field.unit}: a step starts again each {field.period}, so the gaps are uneven"
+        for field, start, step in _steps(parts)
+        if start == "*" and field.unit != "days" and step < len(field.values) and len(field.values) % step
+    ]
+    if either_day := _either_day(parts):
+        remarks.append(either_day)
+    return [f"cron rule {' '.join(parts)!r} {remark}" for remark in remarks]
+
+
+def _steps(parts: list[str]) -> Iterator[tuple[CronField, str, int]]:
+    """Yield each term with a step: its field, what stands before the slash, and the step."""
+    for part, field in zip(parts, FIELDS[-len(parts) :], strict=True):
+        for match in filter(None, map(_STEP.fullmatch, part.split(","))):
+            yield field, match["start"], int(match["step"])
+
+
+def _impossible_step(field: CronField, start: str, step: int) -> Misleading | None:
     claim = f"would not run every {step} {field.unit}"
-    if field is DAYS and match["first"].upper() in ("L", "LW"):
-        return Misleading(f"{claim}: the step of {term} has no effect", "leave it out")
-    span = len(field.values)
-    first = 0 if match["first"] == "*" else _place(match["first"], field)
-    last = span - 1 if match["last"] is None else _place(match["last"], field)
-    if first is None or last is None:
+    if field is DAYS and start.upper() in ("L", "LW") and step > 1:
+        return Misleading(f"{claim}: a step after {start} has no effect", "leave it out")
+    if step <= len(field.values):
         return None
-    count = span if (field, match["first"], match["last"]) == (WEEKDAYS, "0", "7") else (last - first) % span + 1
-    # Months differ in length, so no step in their days is even, and 1-31 is a choice of dates.
-    goes_round = match["last"] is None or (count == span and field is not DAYS)
-    if (field is not DAYS and span % step == 0) if goes_round else step < count:
-        return None
-    matched = [field.spellings[place % span] for place in range(first, first + count, step)]
-    cause = "leaves uneven gaps" if len(matched) > 1 else f"matches once each {field.period}"
+    only = field.spellings[0] if start == "*" else start.partition("-")[0]
     return Misleading(
-        f"{claim}: a step starts again each {field.period}, so {term} {cause}",
-        f"for those times, write {','.join(matched)} in its place; "
+        f"{claim}: a step starts again each {field.period}, so {start}/{step} matches once each {field.period}",
+        f"for that, write {only} in its place; "
         "for a true interval, list its times in several schedules, or let each job send the next with a delay",
     )
 
@@ -95,7 +105,7 @@ def _place(text: str, field: CronField) -> int | None:
     return 0 if field is WEEKDAYS and text == "7" else field.place_of(text)  # 7 is Sunday too
 
 
-def _either_day(parts: list[str]) -> Misleading | None:
+def _either_day(parts: list[str]) -> str | None:
     """Classic cron runs when the day of the month or of the week matches. Celery, Spring and systemd need both."""
     *time, days, months, weekdays = parts
     if days.startswith(("*", "?")) or weekdays.startswith(("*", "?")):
@@ -107,9 +117,9 @@ def _either_day(parts: list[str]) -> Misleading | None:
         for_both = f"write {' '.join([*time, '*', months, meant])!r}"
     else:
         for_both = "write MON#1 for a month's first Monday, or else check the date in the handler"
-    return Misleading(
-        f"would run on day {days} of the month and also on day {weekdays} of the week, not only when both match",
-        f"to need both, {for_both}; to run on either, put two schedules",
+    return (
+        f"runs on day {days} of the month and also on day {weekdays} of the week, not only when both match; "
+        f"to need both, {for_both}"
     )
 
 

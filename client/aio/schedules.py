@@ -2,6 +2,7 @@
 
 import asyncio
 import builtins
+import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, tzinfo
@@ -13,6 +14,7 @@ from quorumlog.aio.rpc.channels import Connection
 from quorumlog.aio.rpc.requests import METADATA_SECONDS, ask_metadata
 from quorumlog.aio.timers import resolve
 from quorumlog.codecs import CodecLike
+from quorumlog.common.cron import find_misleading, remarks_on
 from quorumlog.core.cron import standard_rule, zone_name
 from quorumlog.core.message_ids import ID_HEADER
 from quorumlog.core.producer.headers import without
@@ -71,22 +73,54 @@ class Schedules:
             timeout: for the whole call.
 
         Raises:
-            InvalidRequest: the name, rule or zone is not valid, or the rule would run at other times than it says,
+            InvalidRequest: the name, rule or zone is not valid, or a new rule cannot do what it says,
                 like "*/90 * * * *".
             UnknownTopic: there is no such topic.
         """
         value, key = Serializer(value_codec, key_codec).record(topic, value, key)
+        stored = await self._put(
+            name, topic, value, key, headers, cron=cron, zone=zone, skip_if_pending=skip_if_pending, timeout=timeout
+        )
+        for remark in remarks_on(cron):
+            logging.getLogger("quorumlog").warning("schedule %s: %s", name, remark)
+        return stored
+
+    async def _put(
+        self,
+        name: str,
+        topic: str,
+        value: Any,
+        key: Any,
+        headers: HeadersLike | None,
+        *,
+        cron: str,
+        zone: str | tzinfo,
+        skip_if_pending: bool,
+        timeout: Timeout,
+    ) -> Schedule:
+        """`put` for an encoded record, and for a caller that shows the remarks on the rule itself."""
         deadline = Deadline(limit("timeout", timeout))
         # With an id, the inbox would take every later run for a repeat.
         row = row_of(value, key, without(headers_of(headers or ()), ID_HEADER))
         schedule = pb.Schedule(name=valid_name("schedule", name), cron=standard_rule(cron), zone=zone_name(zone))
         schedule.skip_if_pending = bool(skip_if_pending)
+        await self._check_rule(name, topic, cron, deadline)
         with needing("write"):
             known = await self._cluster.topic(topic, deadline.left())
         partition = 0 if key is None else partition_for_key(row.key, len(known.leaders))
         delayed = pb.DelayedBatch(rows=pb.Rows(records=[row]), schedule=schedule)
         batch = pb.PartitionBatch(topic_id=known.topic_id, topic=topic, partition=partition, delayed=delayed)
         return await self._store_only_copy(name, batch, deadline)
+
+    async def _check_rule(self, name: str, topic: str, cron: str, deadline: Deadline) -> None:
+        """Refuse a rule that cannot do what it says, unless the schedule has it: a service puts it at every start."""
+        rule = standard_rule(cron)
+        if (misleading := find_misleading(cron)) is None:
+            return
+        stored = await self.list(topic, timeout=deadline.left())
+        if not any(one.name == name and one.cron == rule for one in stored):
+            raise InvalidRequest(misleading.message, hint=misleading.hint)
+        logging.getLogger("quorumlog").warning("schedule %s: %s; %s", name, misleading.message, misleading.hint)
 
     async def _store_only_copy(self, name: str, batch: pb.PartitionBatch, deadline: Deadline) -> Schedule:
         """Store a schedule in its partition, and delete the copies that earlier keys have left in others.
@@ -107,8 +141,8 @@ class Schedules:
     async def _revise(self, old: Schedule, row: pb.Record, cron: str, zone: str, deadline: Deadline) -> None:
         """Replace a listed schedule. Raises InvalidRequest if it was put or deleted since."""
         assert isinstance(old, ListedSchedule)
-        rule = old.cron if cron == old.cron else standard_rule(cron)  # a stored rule may stay, whatever it says
-        schedule = pb.Schedule(name=old.name, cron=rule, zone=zone_name(zone))
+        await self._check_rule(old.name, old.topic, cron, deadline)
+        schedule = pb.Schedule(name=old.name, cron=standard_rule(cron), zone=zone_name(zone))
         schedule.skip_if_pending = old.skip_if_pending
         delayed = pb.DelayedBatch(rows=pb.Rows(records=[row]), schedule=schedule, replaces_version=old._version)
         await self._produce(pb.PartitionBatch(topic=old.topic, partition=old.partition, delayed=delayed), deadline)

@@ -3,7 +3,7 @@
 import re
 from datetime import timedelta, tzinfo
 
-from quorumlog.common.cron import FIELDS, CronField, find_misleading
+from quorumlog.common.cron import FIELDS, CronField
 from quorumlog.core.arguments import require_text
 from quorumlog.errors import InvalidRequest
 from quorumlog.util.durations import seconds
@@ -16,15 +16,13 @@ _INTERVALS = ((86400, 1, "0 0 * * *"), (3600, 24, "0 */{} * * *"), (60, 60, "*/{
 def standard_rule(rule: str) -> str:
     """Rewrite `@every`, `?` and wrapping ranges in standard cron syntax: `SAT-MON` becomes `SAT,SUN,MON`.
 
-    Raises InvalidRequest, also for a rule that would run at other times than it says. A node checks the rest.
+    Full validation is left to the node. Raises InvalidRequest.
     """
     parts = require_text("cron", rule, "give a rule such as '0 3 * * *'").split()
     if parts and parts[0].lower() == "@every":
         return _every("".join(parts[1:]))
     if len(parts) not in (5, 6):
         return " ".join(parts)
-    if misleading := find_misleading(rule):
-        raise InvalidRequest(misleading.message, hint=misleading.hint)
     return " ".join(
         "*" if (part, field.unit) == ("?", "days") else ",".join(_unwrapped(term, field) for term in part.split(","))
         for part, field in zip(parts, FIELDS[-len(parts) :], strict=True)

@@ -15,7 +15,7 @@ from quorumlog.console.arguments import OFFSET_MAX, PAGE_ROWS, Arguments, Json, 
 from quorumlog.console.errors import HttpError, invalid
 from quorumlog.console.handlers.editing import Edit
 from quorumlog.console.handlers.messages import LIMIT_MAX, RESPONSE_BYTES, record_from, searches
-from quorumlog.console.handlers.operating import guard_of
+from quorumlog.console.handlers.operating import guard_of, warnings_json
 from quorumlog.console.handlers.topics import queues_by_topic
 from quorumlog.console.monitor import MonitorSnapshot
 from quorumlog.console.search import BYTES_MAX, RECORDS_MAX, SECONDS_MAX, size_of
@@ -124,7 +124,7 @@ async def put(account: Account, arguments: Arguments) -> Json:
     )
     result = await put_schedule(account.client, guard, new)
     assert result.value is not None
-    return schedule_json(result.value)
+    return schedule_json(result.value) | warnings_json(result)
 
 
 async def _read(account: Account, topic: str, name: str) -> StoredSchedule:
@@ -162,14 +162,15 @@ async def alter(account: Account, arguments: Arguments, topic: str, name: str) -
             value=arguments.text("value", "").encode() if "value" in fields else None,
         )
 
+    warnings = {}
     if fields:
         read = partial(_read, account, topic, name)
-        await Edit(arguments, f"schedule {name!r}", fields, read, _stored_json).apply(write)
+        warnings = warnings_json(await Edit(arguments, f"schedule {name!r}", fields, read, _stored_json).apply(write))
     if arguments.has("paused"):
         await (schedules.pause if paused else schedules.resume)(name, topic, timeout=TIMEOUT)
     if (schedule := (await find_schedule(account.client, guard, name, topic)).value) is None:
         raise invalid(f"no schedule {name!r}", "see quorumlog schedule list")
-    return schedule_json(schedule)
+    return schedule_json(schedule) | warnings
 
 
 async def run(account: Account, _: Arguments, topic: str, name: str) -> Json:

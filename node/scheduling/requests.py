@@ -71,7 +71,7 @@ def store_command(
 
 
 def _check_rule(state: PartitionTimers, schedule: pb.Schedule) -> None:
-    """A stored schedule may keep its rule, so that its record can still be edited."""
+    """A stored schedule may keep its rule, so that it can be put again or edited."""
     stored = state.schedules.get(state.schedule_ids.get(schedule.name, 0))
     if (stored is None or stored.cron != schedule.cron) and (misleading := find_misleading(schedule.cron)):
         raise _invalid(misleading.message, misleading.hint)

@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorumlog import InvalidRequest
+from quorumlog.common.cron import find_misleading, remarks_on
 from quorumlog.core.cron import standard_rule, zone_name
 from quorumlog.node.scheduling.cron import next_run_ms
 from quorumlog.proto import client_pb2 as pb
@@ -46,32 +47,40 @@ def runs(rule, count):
 @pytest.mark.parametrize(
     ("rule", "same"),
     [
-        ("{} * * * *", {"*/90": "0", "*/045": "0,45", "5/25": "5,30,55", "0-59/45": "0,45", "10-20/30": "10"}),
-        ("{} * * * * *", {"*/45": "0,45"}),
-        ("0 {} * * *", {"*/36": "0", "*/7": "0,7,14,21", "9-17/12": "9"}),
-        ("0 0 {} * *", {"1/45": "1", "*/14": "1,15,29", "1-31/31": "1"}),
-        ("0 0 1 {} *", {"*/5": "JAN,JUN,NOV", "mar/18": "MAR"}),
-        ("0 0 * * {}", {"*/2": "SUN,TUE,THU,SAT", "0-7/4": "SUN,THU", "MON/14": "MON"}),
+        ("{} * * * *", {"*/90": "0", "*/061": "0", "5/90": "5", "10-20/90": "10"}),
+        ("{} * * * * *", {"*/90": "0"}),
+        ("0 {} * * *", {"*/36": "0", "9-17/25": "9"}),
+        ("0 0 {} * *", {"1/45": "1", "*/32": "1"}),
+        ("0 0 1 {} *", {"*/13": "JAN", "mar/18": "mar"}),
+        ("0 0 * * {}", {"*/14": "SUN", "MON/14": "MON"}),
     ],
 )
-def test_a_step_that_is_no_interval_is_refused_with_the_times_that_it_matches(rule, same):
-    for step, listed in same.items():
-        with pytest.raises(InvalidRequest, match=f" {listed} "):
-            standard_rule(rule.format(step))
-        assert runs(standard_rule(rule.format(listed)), 6) == runs(rule.format(step), 6)
+def test_a_step_beyond_its_field_is_refused_with_the_time_that_it_matches(rule, same):
+    for step, only in same.items():
+        assert f" {only} " in find_misleading(rule.format(step)).hint
+        assert runs(rule.format(only), 6) == runs(rule.format(step), 6)
 
 
-@pytest.mark.parametrize("rule", ["0 22-2/5 * * *", "0 0 L/2 * *", "0 0 13 * FRI", "1,*/7 * * * *"])
-def test_other_misleading_rules_are_refused(rule):
-    with pytest.raises(InvalidRequest):
-        standard_rule(rule)
+@pytest.mark.parametrize("rule", ["0 22-2/50 * * *", "0 0 L/2 * *", "1,*/70 * * * *"])
+def test_other_steps_without_effect_are_refused(rule):
+    assert find_misleading(rule)
 
 
 @pytest.mark.parametrize(
-    "rule", ["*/60 */24 */1 */12 *", "5/15 9-17/3 * * 1-5/2", "30 1-22/3 1-31/2 * *", "0 0 1-7 * */7"]
+    ("rule", "remarks"),
+    [
+        ("*/60 */24 */1 */12 *", 0),
+        ("5/25 9-17/12 * * 1-5/2", 0),
+        ("0 0 */2 * *", 0),
+        ("0 0 1-7 * */7", 0),
+        ("*/45 * * * *", 1),
+        ("0 */5 1,15 * FRI", 2),
+    ],
 )
-def test_a_step_that_does_what_it_says_is_kept(rule):
+def test_an_ordinary_crontab_line_is_kept(rule, remarks):
     assert standard_rule(rule) == rule
+    assert find_misleading(rule) is None
+    assert len(remarks_on(rule)) == remarks
 
 
 @pytest.mark.parametrize(
@@ -85,18 +94,16 @@ def test_a_step_that_does_what_it_says_is_kept(rule):
     ],
 )
 def test_a_rule_of_another_dialect_gets_the_form_that_was_meant(rule, meant):
-    with pytest.raises(InvalidRequest) as refused:
-        standard_rule(rule)
-    assert repr(meant) in refused.value.hint
+    (advice,) = remarks_on(rule) or [find_misleading(rule).hint]
+    assert repr(meant) in advice
     assert runs(standard_rule(meant), 1)
 
 
 @given(st.lists(st.text("0159*/-,?SUN²", min_size=1, max_size=7), min_size=4, max_size=7))
 def test_rewriting_any_rule_again_changes_nothing(fields):
-    try:
-        rule = standard_rule(" ".join(fields))
-    except InvalidRequest:
-        return
+    rule = standard_rule(" ".join(fields))
+    find_misleading(" ".join(fields))
+    remarks_on(" ".join(fields))
     assert standard_rule(rule) == rule
 
 

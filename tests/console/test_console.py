@@ -257,7 +257,8 @@ def test_schedules_and_queue_details(client, http):
     client.schedules.put("nightly", "reports", "run", cron="0 3 * * *")
     until(lambda: "0 3 * * *" in http("GET /schedules"), "it is listed")
     assert "reports.dead" in http("GET /queues/reports?tab=details")
-    assert "MON#1" in http("PATCH /api/schedules/reports/nightly", {"cron": "0 6 1-7 * MON"}, 400)["error"]["hint"]
+    assert "MON#1" in http("PATCH /api/schedules/reports/nightly", {"cron": "0 6 1-7 * MON"})["warnings"][0]
+    http("PATCH /api/schedules/reports/nightly", {"cron": "0 6 ? * 2-6"}, 400)
     http("DELETE /api/schedules/reports/nightly")
     assert client.schedules.list("reports") == []
 

@@ -12,7 +12,7 @@ from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.queueing.delayed import pending_among
 from quorumlog.aio.queueing.scan import Scan
 from quorumlog.aio.schedules import CONCURRENT_CALLS
-from quorumlog.core.cron import standard_rule
+from quorumlog.common.cron import remarks_on
 from quorumlog.core.handles import Handle
 from quorumlog.core.producer.send_plan import HeadersLike
 from quorumlog.errors import NotAuthorized, QuorumlogError, Retriable
@@ -55,22 +55,22 @@ class NewSchedule:
 async def put_schedule(client: Client, guard: Guard, new: NewSchedule) -> Result[Schedule | None]:
     """Create or replace a schedule, and return it. A dry run returns the one that it would replace, if any."""
     if guard.dry_run:
-        standard_rule(new.cron)  # refuses what needs no node to tell
+        await client.schedules._check_rule(new.name, new.topic, new.cron, Deadline(guard.timeout))
         old = (await find_schedule(client, guard, new.name, new.topic)).value
         unknown = {"what": "whether the rule and zone are valid", "reason": "only a real put has a node check them"}
-        return Result(old, unknown=[unknown])
-    schedule = await client.schedules.put(
+        return Result(old, warnings=remarks_on(new.cron), unknown=[unknown])
+    schedule = await client.schedules._put(
         new.name,
         new.topic,
         new.value,
-        key=new.key,
-        headers=new.headers,
+        new.key,
+        new.headers,
         cron=new.cron,
         zone=new.zone,
         skip_if_pending=new.skip_if_pending,
         timeout=guard.timeout,
     )
-    return Result(schedule)
+    return Result(schedule, warnings=remarks_on(new.cron))
 
 
 async def find_schedule(client: Client, guard: Guard, name: str, topic: str | None) -> Result[Schedule | None]:
@@ -127,7 +127,7 @@ async def revise_schedule(
     schedule = old.schedule
     deadline = Deadline(guard.timeout)
     await client.schedules._revise(schedule, record, cron or schedule.cron, zone or schedule.zone, deadline)
-    return Result(None)
+    return Result(None, warnings=remarks_on(cron or ""))
 
 
 async def delete_schedule(client: Client, guard: Guard, name: str, topic: str | None) -> Result[ScheduleDeletion]:

@@ -22,34 +22,39 @@ GUARD = Guard(timeout=10.0)
 DRY_RUN = Guard(timeout=10.0, dry_run=True)
 
 
-def test_a_misleading_rule_is_refused_in_a_dry_run_too():
+def test_a_misleading_rule_is_refused_or_warned_of_once_and_in_a_dry_run_too(caplog):
     async def act(scene):
         client = scene.client
-        new = NewSchedule(name="s", topic="t", cron="0 0 1 * *", zone="UTC", value="v")
+        new = NewSchedule(name="s", topic="t", cron="0 0 1 * MON", zone="UTC", value="v")
         for guard in DRY_RUN, GUARD:
             with pytest.raises(InvalidRequest):
                 await put_schedule(client, guard, replace(new, cron="*/90 * * * *"))
         planned = await put_schedule(client, DRY_RUN, new)
-        assert (planned.value, len(planned.unknown)) == (None, 1)
-        await put_schedule(client, GUARD, new)
+        assert (planned.value, len(planned.warnings), len(planned.unknown)) == (None, 1, 1)
+        assert (await put_schedule(client, GUARD, new)).warnings == planned.warnings
+        assert planned.warnings[0] not in caplog.text
         for guard, existed in (DRY_RUN, True), (GUARD, True), (GUARD, False):
             assert (await delete_schedule(client, guard, "s", None)).value.existed == existed
 
     play(act)
 
 
-def test_a_misleading_rule_that_is_stored_keeps_running_and_can_be_edited(monkeypatch):
+def test_a_misleading_rule_that_is_stored_keeps_running_and_can_be_put_again_and_edited(monkeypatch):
     async def act(scene):
         client = scene.client
         with monkeypatch.context() as as_in_0_8:
-            as_in_0_8.setattr("quorumlog.core.cron.find_misleading", lambda _: None)
+            as_in_0_8.setattr("quorumlog.aio.schedules.find_misleading", lambda _: None)
             with pytest.raises(InvalidRequest):  # by the node
-                await client.schedules.put("s", "t", "old", cron="*/7 * * * * *")
+                await client.schedules.put("s", "t", "old", cron="*/70 * * * * *")
             as_in_0_8.setattr("quorumlog.node.scheduling.requests.find_misleading", lambda _: None)
-            await client.schedules.put("s", "t", "old", cron="*/7 * * * * *")
+            await client.schedules.put("s", "t", "old", cron="*/70 * * * * *")
+        await client.schedules.put("s", "t", "again", cron="*/70 * * * * *")
+        for name, cron in ("other", "*/70 * * * * *"), ("s", "*/80 * * * * *"):
+            with pytest.raises(InvalidRequest):
+                await client.schedules.put(name, "t", "new", cron=cron)
         stored = (await read_schedule(client, GUARD, "s", "t")).value
         await revise_schedule(client, GUARD, stored, cron=None, zone=None, value=b"new")
-        async with asyncio.timeout(20), client.consumer("t", start="latest") as consumer:
+        async with asyncio.timeout(150), client.consumer("t", start="latest") as consumer:
             assert [(await anext(consumer)).value for _ in range(2)] == [b"new", b"new"]
 
     play(act, nodes=1)
