@@ -25,6 +25,8 @@ _DEPTH_MAX = 100
 _INTEGER_BITS_MAX = 14_000
 """Python refuses to write an integer of more than 4300 digits."""
 _SENT_AS_TEXT = (Decimal, UUID, timedelta, PurePath, IPv4Address, IPv6Address, IPv4Network, IPv6Network)
+_CELERY_LOGGERS = ("celery.app.trace", "celery.worker.strategy")
+"""Their extra field `data` has the text of a task's arguments, which Celery keeps out of its own lines."""
 # The first lines of what `logging.Formatter` appends to a message.
 _EXCEPTION = re.compile(r"\n(?=(?:  \+ Exception Group )?Traceback \(most recent call last\):\n)")
 _STACK = re.compile(r"\n(?=Stack \(most recent call last\):\n)")
@@ -49,7 +51,10 @@ class JsonLineFormatter(JsonFormatter):
         if record.args is None:  # a `QueueHandler` has merged the arguments and tracebacks into the message
             _split_message(log_data, "stack", _STACK)
             _split_message(log_data, "exception", _EXCEPTION)
-        for fields in message_dict, merge_record_extra(record, {}, self.reserved_attrs):
+        extra = merge_record_extra(record, {}, self.reserved_attrs)
+        if record.name in _CELERY_LOGGERS and isinstance(task := extra.get("data"), dict):
+            extra["data"] = {name: value for name, value in task.items() if name not in ("args", "kwargs")}
+        for fields in message_dict, extra:
             for name, value in fields.items():
                 while name in log_data or name in OWN_FIELDS:
                     name = f"extra_{name}"

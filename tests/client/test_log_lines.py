@@ -140,6 +140,21 @@ def test_only_plain_data_is_sent_at_any_depth():
     assert (line["request"], line["nested"][0], line["price"]) == ("<Request>", {"a": ["<Request>", 1]}, "1.50")
 
 
+def test_the_arguments_of_a_celery_task_are_left_out(caplog):
+    celery = pytest.importorskip("celery")
+
+    def divide(by, password, token):
+        return 1 / by
+
+    with celery.Celery(set_as_current=False) as app, caplog.at_level(logging.INFO, "celery"):
+        task = app.task(divide, name="divide", shared=False)
+        for by in 1, 0:
+            task.apply([by, "hunter2"], {"token": "hunter2"})
+    lines = [parsed(JsonLineFormatter().format(record)) for record in caplog.records]
+    assert [line["data"]["name"] for line in lines if "data" in line] == ["divide", "divide"]
+    assert "hunter2" not in str(lines)
+
+
 def cut(bytes_max=1 << 20, **attributes):
     record = logging.makeLogRecord({"msg": "m", "name": "shop", "levelname": "INFO", **attributes})
     line = cut_line(JsonLineFormatter().format(record).encode(), bytes_max)
