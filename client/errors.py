@@ -14,6 +14,8 @@ from quorumlog.common.text import first_few
 from quorumlog.proto import client_pb2
 from quorumlog.records import Record
 
+_log = logging.getLogger("quorumlog")
+
 
 class Outcome(Enum):
     """Whether the records of a failed call are in the log."""
@@ -523,4 +525,4 @@ def leaving(what: str, error: BaseException | None) -> Iterator[None]:
         error.add_note(f"while leaving the {what}: {failed}")
         if isinstance(error, SystemExit) and not isinstance(failed, Closed):  # Python prints none of its notes
             with suppress(QuorumlogError):  # a logging handler may use what was just closed
-                logging.getLogger("quorumlog").error("while leaving the %s: %s", what, failed)
+                _log.error("while leaving the %s: %s", what, failed)

@@ -15,6 +15,7 @@ from quorumlog.util.clock import monotonic
 from quorumlog.util.durations import Timeout, limit
 from quorumlog.util.locks import Latch, check_uninterrupted
 from quorumlog.util.process import PROCESS, check_process
+from quorumlog.util.relay import call_or_relay
 from quorumlog.util.threads import running_loop
 
 _log = logging.getLogger("quorumlog")
@@ -279,7 +280,7 @@ class _Waiter:
         if self._passed < len(completions):
             completions[self._passed].on_done(self)
         elif self.loop is None:
-            _call(partial(self._tell, self._future))
+            call_or_relay(partial(_call, partial(self._tell, self._future)))
         elif not self.loop.is_closed():
             outcome = SimpleNamespace(cancelled=lambda: False, exception=self._future._error)
             self.loop.call_soon_threadsafe(self._tell, outcome)

@@ -17,6 +17,8 @@ from quorumlog.descriptions import TopicDescription
 from quorumlog.errors import InvalidRequest, QueueExists, TopicExists
 from quorumlog.proto import client_pb2 as pb
 
+_log = logging.getLogger("quorumlog")
+
 TOPIC_SETTINGS = ("partitions", "replicas", "configs")
 _POLICY = "cleanup.policy"
 _RETENTIONS = ("retention.ms", "retention.bytes")
@@ -124,7 +126,7 @@ def _limit(value: float | None) -> float:
 def log_raised(subject: str, settings: Mapping[str, object]) -> None:
     """Tell of a change that the caller may not expect of a `create`."""
     changes = ", ".join(f"{name}={value}" for name, value in settings.items())
-    logging.getLogger("quorumlog").warning("%s existed, but kept less than was asked for: set %s", subject, changes)
+    _log.warning("%s existed, but kept less than was asked for: set %s", subject, changes)
 
 
 def compare_topic(
@@ -179,4 +181,4 @@ def _queue_value(name: str, value: Any) -> object:
 @cache
 def _warn(subject: str, setting: str, current: object, given: object, fix: str) -> None:
     message = "%s already exists with %s=%r, so %r was not applied (to change it, %s)"
-    logging.getLogger("quorumlog").warning(message, subject, setting, current, given, fix)
+    _log.warning(message, subject, setting, current, given, fix)

@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from logging.handlers import MemoryHandler
 from typing import Any, override
 
-from quorumlog.aio.log_relay import drain_log
+from quorumlog.aio.log_relay import drain_relays
 from quorumlog.aio.producing.detached import DetachedProducer
 from quorumlog.core.producer.options import option_headers
 from quorumlog.core.producer.send_plan import HeadersLike, check_record, headers_of
@@ -233,7 +233,7 @@ def _end_all() -> None:
 
 def _finish_before_signal() -> None:
     """The handlers stay usable, because the first process of a container survives the signal."""
-    drain_log()
+    drain_relays()
     for reference in reversed(vars(logging)["_handlerList"]):
         if isinstance(buffer := reference(), MemoryHandler) and buffer.flushOnClose and buffer.target in _HANDLERS:
             buffer.flush()

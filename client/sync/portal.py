@@ -7,7 +7,7 @@ import traceback
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from quorumlog.aio.log_relay import drain_log, guard_logging
+from quorumlog.aio.log_relay import drain_relays, guard_logging
 from quorumlog.errors import InvalidRequest, Outcome, TimedOut, client_closed
 from quorumlog.util.clock import SIGNAL_SECONDS
 from quorumlog.util.durations import Timeout, limit
@@ -166,7 +166,7 @@ class Portal:
             return
         self.hand_over(self._stop)
         self._wait_while_running(self._join)
-        drain_log()
+        drain_relays()
 
     def _join(self, seconds: float) -> bool:
         self._thread.join(seconds)

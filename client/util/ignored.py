@@ -3,8 +3,10 @@
 import logging
 from functools import cache
 
+_log = logging.getLogger("quorumlog")
+
 
 @cache
 def log_ignored(arguments: str, when: str) -> None:
     """Log a warning, once per process."""
-    logging.getLogger("quorumlog").warning("ignored %s: %s", when, arguments)
+    _log.warning("ignored %s: %s", when, arguments)

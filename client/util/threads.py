@@ -8,8 +8,11 @@ from contextvars import copy_context
 
 LOOP_THREAD_NAME = "quorumlog"
 """Of the thread that runs a blocking client's event loop."""
-CALL_THREAD_NAME = "quorumlog-call"
-"""Of the threads of `in_thread`."""
+
+
+def in_blocking_clients_loop() -> bool:
+    """Whether this thread runs the event loop of a blocking client."""
+    return threading.current_thread().name == LOOP_THREAD_NAME
 
 
 def running_loop() -> asyncio.AbstractEventLoop | None:
@@ -35,7 +38,7 @@ async def in_thread[T](function: Callable[[], T]) -> T:
             returned.set_exception(error)
 
     try:
-        threading.Thread(target=copy_context().run, args=(run,), name=CALL_THREAD_NAME, daemon=True).start()
+        threading.Thread(target=copy_context().run, args=(run,), name="quorumlog-call", daemon=True).start()
     except RuntimeError:  # no thread starts while Python finalizes
         return function()
     return await asyncio.wrap_future(returned)

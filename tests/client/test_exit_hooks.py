@@ -12,6 +12,8 @@ import quorumlog
 from tests.harness.ports import free_ports
 from tests.harness.relayed_logs import wait_for_relays
 
+LOG = logging.getLogger("quorumlog")
+
 
 class Lines(logging.Handler):
     def __init__(self):
@@ -24,9 +26,9 @@ class Lines(logging.Handler):
 
 @pytest.fixture(params=["INFO", "DEBUG"])
 def lines(request, fake, monkeypatch):
-    monkeypatch.setattr("quorumlog.aio.log_relay._DRAIN_SECONDS", 0)
+    monkeypatch.setattr("quorumlog.util.relay._DRAIN_SECONDS", 0)
+    monkeypatch.setattr("quorumlog.util.relay._LOCKED_SECONDS", 0)
     fake.create("logs", 1)
-    logging.getLogger("shop")
     level = logging.root.level
     logging.root.addHandler(handler := Lines())
     logging.root.setLevel(request.param)
@@ -47,25 +49,36 @@ def while_logging_is_locked(handler, work):
 
 
 def test_the_blocking_client_works_while_logging_is_locked(fake, lines):
-    def callback():
-        logging.getLogger("quorumlog").warning("ours")
-        logging.getLogger("shop").info("the program's")
+    async def send(producer):
+        LOG.warning("ours")
+        for line in "first", "second":
+            future = await producer._producer.send("logs", line)
+            future.add_done_callback(lambda _, line=line: logging.getLogger("shop").info(line))
 
     def work():
-        with quorumlog.connect(fake.bootstrap) as client:
-            client._portal.hand_over(callback)
-            client.producer().send("logs", b"line")
+        with quorumlog.connect(fake.bootstrap) as client, client.producer() as producer:
+            client._portal.call(send(producer))
 
     quorumlog.connect(fake.bootstrap).close()  # imports the client
     while_logging_is_locked(lines, work)
-    assert fake.values("logs") == [b"line"]
-    assert [line for line in lines.threads if line in ("ours", "the program's")] == ["ours", "the program's"]
+    assert fake.values("logs") == [b"first", b"second"]
+    assert "ours" in lines.threads
+    assert [line for line in lines.threads if line in ("first", "second")] == ["first", "second"]
+
+
+def test_a_connection_fails_while_logging_is_locked_and_on_waiting_logs(lines):
+    def work():
+        with pytest.raises(quorumlog.ConnectionFailed):
+            quorumlog.connect(f"127.0.0.1:{free_ports(1)[0]}", timeout=0.2, on_waiting=logging.warning)
+
+    work()
+    while_logging_is_locked(lines, work)
 
 
 def test_the_asyncio_client_works_while_logging_is_locked(fake, lines):
     async def send():
         async with quorumlog.aio.connect(fake.bootstrap) as client:
-            logging.getLogger("quorumlog").warning("ours")
+            LOG.warning("ours")
             await client.producer().send("logs", b"line")
 
     with asyncio.Runner() as runner:
@@ -74,18 +87,25 @@ def test_the_asyncio_client_works_while_logging_is_locked(fake, lines):
     assert fake.values("logs") == [b"line"] * 2
 
 
-def test_a_callbacks_line_is_written_at_once_if_its_handlers_are_free(fake, lines):
-    async def log():
-        wait_for_relays()
-        logging.getLogger("shop").info("the program's")
-
-    with quorumlog.connect(fake.bootstrap, lazy=True) as client:
-        client._portal.call(log())
-        assert lines.threads["the program's"] == "quorumlog"
+def test_the_classes_of_logging_and_the_programs_loggers_stay_as_they_are(fake):
+    quorumlog.connect(fake.bootstrap).close()
+    for logger in logging.root, logging.getLogger("shop"):
+        for method in logger.isEnabledFor, logger.handle, logger.manager.getLogger:
+            assert "quorumlog" not in method.__globals__["__name__"]
 
 
 SETTING_UP_AGAIN = """
-import io, logging.config, os, sys, quorumlog
+import io, logging.config, os, sys, threading, quorumlog
+
+def reporting(method):
+    def report(self, *arguments):
+        if threading.current_thread().name in ("quorumlog", "quorumlog-call"):
+            os.write(2, f"the client's thread needs the lock of logging for {self} {arguments}\\n".encode())
+        return method(self, *arguments)
+    return report
+
+logging.Logger.isEnabledFor = reporting(logging.Logger.isEnabledFor)
+logging.Manager.getLogger = reporting(logging.Manager.getLogger)
 
 class ToTopic(logging.Handler):
     def __init__(self):
@@ -95,13 +115,12 @@ class ToTopic(logging.Handler):
 
     def emit(self, record):
         if record.name == "shop":
-            self.producer.send("logs", record.msg).add_done_callback(lambda _: logging.getLogger("shop.sent").info("!"))
+            self.producer.send("logs", record.msg)
 
     def close(self):
         self.client.close()
         super().close()
 
-logging.getLogger("shop.sent")
 FILE = "[loggers]\\nkeys=root\\n[handlers]\\nkeys=\\n[formatters]\\nkeys=\\n[logger_root]\\nhandlers="
 for name, again in {
     "dict": lambda: logging.config.dictConfig({"version": 1, "root": {}, "disable_existing_loggers": False}),

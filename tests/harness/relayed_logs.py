@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from quorumlog.aio.log_relay import THREAD_NAME
+from quorumlog.util.relay import THREAD_NAME
 
 RELAY_SECONDS = 10
 

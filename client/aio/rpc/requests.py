@@ -34,6 +34,8 @@ from quorumlog.errors import (
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.util.backoff import full_jitter
 from quorumlog.util.clock import monotonic
+from quorumlog.util.relay import logging_is_locked
+from quorumlog.util.threads import in_blocking_clients_loop
 from quorumlog.util.timeouts import InterruptedBy
 from quorumlog.waiting import SLOW_SECONDS, Causes, OnWaiting, Wait, nobody_answers, starts
 
@@ -201,6 +203,8 @@ class Requests:
     def _tell(self, error: QuorumlogError, began: float) -> None:
         if self._on_waiting is None:
             return
+        if in_blocking_clients_loop() and logging_is_locked():
+            return  # it may log, and the lock's holder may be waiting for this loop
         refused = error.address.split(",") if isinstance(error, ConnectionFailed) and error.refused else []
         hopeless = all(address in refused for address in self._candidates())
         self._on_waiting(Wait(error, monotonic() - began, hopeless))
