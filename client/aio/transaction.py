@@ -13,6 +13,7 @@ from quorumlog.aio.background import Background
 from quorumlog.aio.consumer import Consumer
 from quorumlog.aio.producing.dispatch import Dispatcher
 from quorumlog.aio.producing.transactional_id import TransactionalId
+from quorumlog.core.handled import Inbox
 from quorumlog.core.producer.core import ProducerCore
 from quorumlog.core.producer.partition_sender import PartitionSender
 from quorumlog.errors import (
@@ -176,8 +177,15 @@ class Transaction:
             DeliveryFailed: a record was refused, so the transaction is aborted.
             Fenced: another producer has taken over the transactional id. Close this one.
             TimedOut: the outcome is not known yet. Call `commit` again to learn it.
-            InvalidRequest: it has already ended.
+            InvalidRequest: it has already ended. Or a record's entry of `quorumlog.sql.first_time` is not committed,
+                so the transaction is aborted.
         """
+        if (inbox := self._inbox_for_commit()) is not None:
+            try:
+                await inbox.check_async()
+            except BaseException as error:
+                await self._end_block(error)
+                raise
         if self._state != "committing":
             self._require("commit", "open")
             self._state = "committing"
@@ -187,6 +195,11 @@ class Transaction:
             self._manager.run(self._commit)
         await self._manager.wait(self._timeout, Outcome.UNKNOWN)
         self._report()
+
+    def _inbox_for_commit(self) -> Inbox | None:
+        if self._consumer is None or self._state != "open":
+            return None
+        return self._consumer._inbox_for_commit(None)
 
     async def abort(self) -> None:
         """Discard the records. The consumer goes back to its last commit.
@@ -244,6 +257,7 @@ class Transaction:
     def _rewind(self) -> None:
         if self._consumer is not None and self._consumer._membership is not None:
             self._consumer._membership.rewind_transaction()
+            self._consumer._entries.forget()
 
     def _may_send(self, sender: PartitionSender) -> bool:
         if sender not in self._added:

@@ -24,8 +24,21 @@ class Transaction:
         self._wrapped = self._portal.call(in_loop())
 
     begin = blocking(AsyncTransaction.begin)
-    commit = blocking(AsyncTransaction.commit)
     abort = blocking(AsyncTransaction.abort)
+
+    def commit(self) -> None:
+        """Commit; see `quorumlog.aio.Transaction.commit`."""
+        self._check_inbox()
+        self._portal.call(self._wrapped.commit())
+
+    def _check_inbox(self) -> None:
+        """Only this thread may use the program's connection."""
+        if (inbox := self._wrapped._inbox_for_commit()) is not None:
+            try:
+                inbox.check()
+            except BaseException as error:
+                self._portal.call(self._wrapped._end_block(error))
+                raise
 
     def __enter__(self) -> Self:
         self.begin()
@@ -34,6 +47,8 @@ class Transaction:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        if error is None:
+            self._check_inbox()
         self._portal.call(self._wrapped.__aexit__(kind, error, trace))
 
 

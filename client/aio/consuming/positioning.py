@@ -23,8 +23,9 @@ class Positioning(Subscription):
     """The base of `Consumer`, which delivers the records."""
 
     _sends: RecordSends
-    _entries: RecordInbox
     """What the program has sent for its records. A commit waits for that."""
+    _entries: RecordInbox
+    """The inbox entries of its records. A commit is refused until their database has committed them."""
 
     def __init__(self, cluster: Cluster, settings: ConsumerSettings) -> None:
         super().__init__(cluster, settings)
@@ -119,8 +120,7 @@ class Positioning(Subscription):
             raise _not_assigned(TopicPartition(topic, partition))
         cursor.move(to_offset("offset", Offset(offset, leader_epoch)))
         cursor.reading.sought = True
-        self._entries.forget_earlier()  # the program may have rolled back, to read those records again
-        self._entries._forget_inbox()
+        self._entries.forget()
         self._changed()
 
     def pause(self, partitions: Pausable = None) -> None:

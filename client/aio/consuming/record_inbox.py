@@ -70,6 +70,11 @@ class RecordInbox(Handled):
             return current
         return self._earlier if _is_covered(self._earlier, positions) else None
 
+    def forget(self) -> None:
+        """The consumer has moved. The program may have rolled back, to read those records again."""
+        self.forget_earlier()
+        self._forget_inbox()
+
     def forget_earlier(self) -> None:
         """Stop checking the finished records."""
         if (earlier := self._earlier) is not None:
