@@ -34,7 +34,7 @@ CAPPED = {
         "celery.worker.request:Request": "_already_cancelled _already_revoked _context _payload",
     },
     "confluent-kafka": {"confluent_kafka.schema_registry:SchemaRegistryClient": "_rest_client"},
-    "django": {"django.tasks:TaskResult": "_return_value"},
+    "django": {"django.db.transaction:Atomic": "_from_testcase", "django.tasks:TaskResult": "_return_value"},
     "opentelemetry-exporter-prometheus": {"opentelemetry.exporter.prometheus:PrometheusMetricReader": "_collector"},
     "opentelemetry-sdk": {
         "opentelemetry.sdk": "_logs",

@@ -20,6 +20,7 @@ from quorumlog.aio.sql.failures import ABORTED, code_of
 from quorumlog.aio.sql.implicit_commits import COUNTERS, Commits
 from quorumlog.aio.sql.inbox_rows import MARKERS, VISIBLE, InboxRow
 from quorumlog.aio.sql.private_names import require_private_names
+from quorumlog.aio.sql.rollback_calls import after_rollback
 from quorumlog.errors import InvalidRequest
 
 _PARAMETER = re.compile(r":(\w+)")
@@ -227,6 +228,10 @@ class _Aiosqlite(_Sqlite):
 
 
 class _Psycopg(Database):
+    _watched: InboxRow
+    _is_rolled_back = False
+    """Whether `rollback` has undone the watched row on a pool's connection."""
+
     @override
     async def _execute(self, sql: str, parameters: dict[str, object]) -> Result:
         from psycopg.rows import tuple_row
@@ -252,9 +257,23 @@ class _Psycopg(Database):
         return None if hasattr(self._connection, "_pool") else True
 
     @override
+    async def watch_commit(self, row: InboxRow) -> None:
+        self._watched = row
+        if hasattr(self._connection, "_pool"):
+            after_rollback(self._connection, self._on_rollback)
+
+    async def _on_rollback(self) -> None:
+        self._is_rolled_back = bool(await self._lacks_row(self._watched))
+
+    @override
     async def lacks_commit(self, row: InboxRow, *, may_ask: bool) -> bool | None:
+        if self._is_rolled_back:
+            return True
         if not may_ask or hasattr(self._connection, "_pool"):  # a pool may close it at any moment
             return None
+        return await self._lacks_row(row)
+
+    async def _lacks_row(self, row: InboxRow) -> bool | None:
         with suppress(Exception):  # it is closed or broken
             if self.is_async:
                 async with self._connection.lock:
@@ -290,8 +309,12 @@ class _Psycopg2(_Psycopg):
         return await super().autocommits()
 
     @override
+    async def watch_commit(self, row: InboxRow) -> None:
+        pass  # its `rollback` cannot be replaced
+
+    @override
     async def lacks_commit(self, row: InboxRow, *, may_ask: bool) -> bool | None:
-        return None  # a query would begin a transaction
+        return None  # a query begins a transaction, which a pool's next borrower could join before it is ended
 
 
 class _Asyncpg(Database):
@@ -336,6 +359,9 @@ class _Asyncpg(Database):
 class _MySql(Database):
     vendor = "mysql"
     _cursors = "pymysql.cursors"
+    _watched: InboxRow
+    _is_rolled_back = False
+    """Whether `rollback` has undone the watched row."""
 
     @override
     async def _execute(self, sql: str, parameters: dict[str, object]) -> Result:
@@ -356,7 +382,20 @@ class _MySql(Database):
         return None if self._connection.open else False  # the status that drivers keep is stale after a query
 
     @override
+    async def watch_commit(self, row: InboxRow) -> None:
+        self._watched = row
+        after_rollback(self._connection, self._on_rollback)
+
+    async def _on_rollback(self) -> None:
+        try:
+            self._is_rolled_back = not await self.query(VISIBLE, **self._watched.columns)
+        finally:
+            await self._call("rollback")  # the query has begun a transaction
+
+    @override
     async def lacks_commit(self, row: InboxRow, *, may_ask: bool) -> bool | None:
+        if self._is_rolled_back:
+            return True
         if not self._connection.server_status & _IN_TRANSACTION:  # it is as of the last write, commit or rollback
             return False
         return True if self._is_closed() else None
@@ -370,7 +409,7 @@ class _Mysqlclient(_MySql):
 
     @override
     async def lacks_commit(self, row: InboxRow, *, may_ask: bool) -> bool | None:
-        return None  # it does not show the server status
+        return self._is_rolled_back or None  # it does not show the server status
 
 
 class _Aiomysql(_MySql):
@@ -397,18 +436,25 @@ class _Django(Database):
         self.vendor = connection.vendor
         self._lacks_commit: bool | None = None
         """None outside an atomic block, where Django does not report the commit."""
+        self._is_in_test = False
+        """Whether a `TestCase` surrounds the row. That never commits, so it is enough if the row is still there."""
 
     @override
     async def watch_commit(self, row: InboxRow) -> None:
         def on_commit() -> None:
             self._lacks_commit = False
 
-        if self._connection.in_atomic_block and self._connection.commit_on_exit:
+        # Were these names gone, only a test would get a needless refusal.
+        blocks = getattr(self._connection, "atomic_blocks", ())
+        self._is_in_test = any(getattr(block, "_from_testcase", False) for block in blocks)
+        if self._connection.in_atomic_block and self._connection.commit_on_exit and not self._is_in_test:
             self._lacks_commit = True
             self._connection.on_commit(on_commit)
 
     @override
     async def lacks_commit(self, row: InboxRow, *, may_ask: bool) -> bool | None:
+        if self._is_in_test:
+            return may_ask and not await self.query(VISIBLE, **row.columns)
         return self._lacks_commit
 
     @override

@@ -8,13 +8,14 @@ from contextlib import AsyncExitStack, ExitStack, closing, nullcontext, suppress
 
 import asyncpg
 import pytest
+from psycopg_pool import ConnectionPool
 from sqlalchemy import Integer, text
 from sqlalchemy.orm import DeclarativeBase, Session, mapped_column
 
 import quorumlog.aio.sql
 from quorumlog import InvalidRequest, aio, sql
 from quorumlog.aio.sql import attempts
-from quorumlog.aio.sql.drivers import database_of, resolved
+from quorumlog.aio.sql.drivers import database_of, resolved, run_blocking
 from tests.client.sql.helpers import RECORD, path_of
 from tests.client.sql.libraries import LIBRARIES, library_case
 
@@ -81,7 +82,7 @@ def work(client, queue, handler, **options):
 
 
 def sees_rollbacks(url, library):
-    return url.startswith("sqlite") or library.endswith(("session", "psycopg"))
+    return url.startswith("sqlite") or library.endswith(("session", "psycopg", "mysql"))
 
 
 def fails(job):
@@ -119,6 +120,8 @@ def test_each_library_is_rolled_back_after_each_kind_of_failure(url, library, db
                 await (database.execute("ROLLBACK") if explicit else resolved(connection.rollback()))
             else:
                 await (database.execute("COMMIT") if explicit else resolved(connection.commit()))
+                if job.value == b"0" and not explicit:
+                    await resolved(connection.rollback())  # as a pool does
                 await database.query("SELECT 1")  # may begin another transaction
                 done.append(job)
             if len(done) == 3:
@@ -205,6 +208,18 @@ def test_a_rollback_fails_its_job_although_asyncpgs_pool_has_the_connection_agai
         asyncio.run(handle(worker.get(), "commit"))
         with pytest.raises(InvalidRequest):
             asyncio.run(handle(worker.get(), "rollback"))
+    assert client.queues.describe(orders).totals == {"acked": 1, "retried": 1}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("url", ["postgresql"], indirect=True)
+def test_a_rollback_fails_its_job_although_psycopgs_pool_has_the_connection_again(url, db, client, orders):
+    with ConnectionPool(url, min_size=1, open=True) as pool, client.worker(orders) as worker:
+        for outcome, fails_inside in (pytest.raises(InvalidRequest), True), (nullcontext(), False):
+            with outcome, worker.get() as job, suppress(TimeoutError), pool.connection() as connection:
+                book(connection, job)
+                if fails_inside:
+                    raise TimeoutError
     assert client.queues.describe(orders).totals == {"acked": 1, "retried": 1}
 
 
@@ -335,6 +350,31 @@ def test_a_manual_commit_is_not_refused_for_a_later_transaction(client, orders):
         own.commit()
         spoil(own)
         consumer.commit()
+
+
+@on_sqlite
+@pytest.mark.parametrize("blocking", [True, False])
+def test_a_transaction_commits_no_offset_before_the_entry(blocking, db, cluster, client, orders):
+    async def scenario(own):
+        producer = own.producer(transactional_id=orders)
+        consumer = own.consumer(orders, group=orders, commit="manual")
+        for outcome, end in ((pytest.raises(InvalidRequest), db.rollback), (nullcontext(), db.commit)):
+            record = next(consumer) if blocking else await anext(consumer)
+            with outcome:
+                async with AsyncExitStack() as blocks:
+                    enter = blocks.enter_context if blocking else blocks.enter_async_context
+                    await resolved(enter(producer.transaction(consumer)))
+                    book(db, record)
+                    end()
+        await resolved(consumer.close())
+        await resolved(producer.close())
+
+    async def main():
+        async with aio.connect(cluster.bootstrap) as own:
+            await scenario(own)
+
+    run_blocking(scenario(client)) if blocking else asyncio.run(main())
+    assert ledger(db) == [0]
 
 
 def test_a_job_is_not_acked_before_the_commit_of_its_entry(db, client, orders):

@@ -3,7 +3,7 @@
 import json
 import subprocess
 import sys
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from datetime import timedelta
 from functools import partial
 from importlib import import_module
@@ -15,6 +15,7 @@ from django.core.management import CommandError, call_command
 from django.db import connections, transaction
 from django.tasks import task_backends
 from django.tasks.exceptions import InvalidTaskBackend, TaskResultDoesNotExist
+from django.test import TestCase
 from django.utils import timezone
 
 from quorumlog import JSON, DeliveryFailed, InvalidRequest, Record, Reject, sql
@@ -404,16 +405,19 @@ def test_the_inbox_needs_an_atomic_block(alias):
         assert [sql.first_time(db, record, name="billing") for _ in range(2)] == [True, False]
 
 
-def test_an_atomic_block_that_is_rolled_back_fails_its_job(client):
-    client.queues.create("bookings", backoff=0)
+@pytest.mark.parametrize("in_test_case", [False, True])
+def test_an_atomic_block_that_is_rolled_back_fails_its_job(client, in_test_case):
+    queue = client.queues.create(f"bookings-{in_test_case}", backoff=0).name
     with client.producer() as producer:
-        producer.send("bookings", "v")
-    with client.worker("bookings") as worker:
+        producer.send(queue, "v")
+    with client.worker(queue) as worker, ExitStack() as blocks:
+        if in_test_case:
+            blocks.callback(TestCase._rollback_atomics, TestCase._enter_atomics())
         for outcome in pytest.raises(InvalidRequest), nullcontext():
             with outcome, worker.get() as job, transaction.atomic():
                 assert sql.first_time(django.db.connection, job, name="billing")
                 transaction.set_rollback(job.attempt == 1)
-    assert client.queues.describe("bookings").totals == {"acked": 1, "retried": 1}
+    assert client.queues.describe(queue).totals == {"acked": 1, "retried": 1}
 
 
 def test_an_implicit_commit_in_an_atomic_block_loses_no_job(client):
