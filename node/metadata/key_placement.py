@@ -104,11 +104,30 @@ def decide(catalogue: CatalogueState, request: PlaceKeysRequest) -> ChangeQueues
 
 
 def redrive_partition(catalogue: CatalogueState, topic: Topic, key: bytes, origin: int | None) -> int:
-    """Where a dead letter meets the other messages of its key. `origin` is its earlier partition in this topic."""
+    """Where a redriven letter meets the other messages of its key. `origin` is its earlier partition in this topic."""
     count = len(topic.partitions)
     if not (queues := guarded_queues(catalogue, topic)):
         return partition_for_key(key, count)
     stored = queues[0].key_placement
-    if stored.state == pb.KeyPlacement.UNKNOWN and origin is not None and 0 <= origin < count:
+    # The origin is better evidence than the hash, which may fit a few keys of a custom partitioner by chance.
+    if origin is not None and 0 <= origin < count and (stored.state == pb.KeyPlacement.UNKNOWN or _never_grew(topic)):
         return origin
     return PARTITIONERS[stored.hash](key, count)
+
+
+def dead_letter_partition(catalogue: CatalogueState, target: Topic, key: bytes, source_id: bytes, origin: int) -> int:
+    """Where a message from partition `origin` of the topic `source_id` goes when it dies."""
+    count = len(target.partitions)
+    if not (key and (queues := guarded_queues(catalogue, target))):
+        return origin % count
+    stored = queues[0].key_placement
+    source = catalogue.topic_by_id(source_id)
+    if stored.state == pb.KeyPlacement.UNKNOWN and source is not None and len(source.partitions) == count:
+        return origin
+    return PARTITIONERS[stored.hash](key, count)
+
+
+def _never_grew(topic: Topic) -> bool:
+    """Whether the first and the last partition were placed together. False if all replicas of one have moved."""
+    first = {replica.placed_at_index for replica in topic.partitions[0].placed}
+    return any(replica.placed_at_index in first for replica in topic.partitions[-1].placed)

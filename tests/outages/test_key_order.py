@@ -168,3 +168,54 @@ def test_delayed_and_redriven_messages_keep_to_the_partition_of_their_key():
                 await job.ack()
 
     play(act, **LONE_AND_IDLE)
+
+
+def test_a_redrive_trusts_a_hash_only_if_partitions_were_added():
+    async def act(scene):
+        client = scene.client
+        await client.queues.create("q", partitions=2, ordered_by="key")
+        key = next(one for one in KEYS if partition_for_key(one, 2) == 0)
+        async with client.producer() as producer, client.worker("q") as worker:
+            assert await send(producer, key, 1)
+            await (await worker.get()).reject()
+            await asyncio.sleep(key_census.DOUBT_SECONDS + 1)
+            for _ in range(3):  # so far, this partitioner looks like murmur2
+                assert await send(producer, KEYS[-1], None)
+                await (await worker.get()).ack()
+            assert placement(scene) == (pb.KeyPlacement.PROVEN, pb.KeyPlacement.MURMUR2)
+            await client.queues.redrive("q")
+            assert await send(producer, key, 1)
+            await (await worker.get()).ack()
+            await (await worker.get()).ack()
+
+        await client.queues.create("grown", partitions=2, ordered_by="key")
+        key = moved((partition_for_key, 2), (partition_for_key, 3))[0]
+        async with client.producer() as producer, client.worker("grown") as worker:
+            assert await send(producer, key, None, "grown")
+            await (await worker.get()).reject()
+            await asyncio.sleep(1)
+            await client.topics.add_partitions("grown", total=3)
+            await client.queues.redrive("grown")
+            assert await send(producer, key, partition_for_key(key, 3), "grown")
+
+    play(act, **LONE_AND_IDLE)
+
+
+def test_an_ordered_queue_takes_the_dead_letters_of_queues_with_other_partition_counts():
+    async def act(scene):
+        client = scene.client
+        await client.queues.create("q", partitions=2, ordered_by="key")
+        key = next(one for one in KEYS if partition_for_key(one, 2) == 1)
+        await client.queues.create("narrow", dead_letters="q")
+        async with client.producer() as producer, client.worker("narrow") as worker:
+            assert await send(producer, key, None, "narrow", b"dead")
+            await (await worker.get()).reject()
+            await asyncio.sleep(1)
+            assert await send(producer, key, None, value=b"later")
+        async with client.worker("q") as worker:
+            for value in b"dead", b"later":
+                job = await worker.get()
+                assert job.value == value
+                await job.ack()
+
+    play(act, **LONE_AND_IDLE)

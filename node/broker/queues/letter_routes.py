@@ -8,6 +8,7 @@ from quorumlog.node.broker.produce.internal_producer import InternalProducer
 from quorumlog.node.broker.produce.writes import Done
 from quorumlog.node.broker.queues.admin import QueueAdminHandler
 from quorumlog.node.containment import RequestOwner
+from quorumlog.node.metadata.key_placement import dead_letter_partition
 from quorumlog.node.metadata.permissions import dead_letter_refusal
 from quorumlog.node.metadata.queues import no_queue
 from quorumlog.node.queues.dead_letters import ExhaustedOnly, LetterProgress, Route, dead_letter, names_dead_letters
@@ -111,5 +112,5 @@ class LetterRoutes:
         limit = size_limit(catalogue.topic_by_id(queue.topic_id))
         letter = dead_letter(queue, partition, record, message, limit)
         exempt = Exempt.ALL if last_chance else Exempt.DISK | size_exemption(topic, limit)
-        to_partition = partition % len(topic.partitions)
+        to_partition = dead_letter_partition(catalogue, topic, letter.key, queue.topic_id, partition)
         self._producer.send(topic.topic_id, to_partition, letter, on_stored, exempt, write_id=progress.move)
