@@ -4,6 +4,7 @@ import asyncio
 import random
 import zlib
 from collections import defaultdict
+from unittest.mock import Mock
 
 import pytest
 
@@ -217,5 +218,41 @@ def test_an_ordered_queue_takes_the_dead_letters_of_queues_with_other_partition_
                 job = await worker.get()
                 assert job.value == value
                 await job.ack()
+
+    play(act, **LONE_AND_IDLE)
+
+
+def test_a_refused_rival_neither_fails_nor_delays_other_writes():
+    async def act(scene):
+        client = scene.client
+        await client.queues.create("q", partitions=2, ordered_by="key")
+        key, other, *_ = (one for one in KEYS if partition_for_key(one, 2) == 0)
+        async with client.producer() as producer, client.producer() as rival:
+            assert await send(producer, key, 1)
+            await (await rival.send("q", b"", key=key, delay=0.1))
+            for _ in range(3):
+                await asyncio.sleep(0.5)
+                async with asyncio.timeout(1):
+                    assert await send(producer, other, 0)
+            refused = asyncio.create_task(send(rival, key, 0))
+            while not refused.done():
+                assert await send(producer, key, 1)
+                await asyncio.sleep(0.099)
+            assert not await refused
+
+    play(act, **LONE_AND_IDLE)
+
+
+def test_the_leaders_on_a_node_share_their_questions(monkeypatch):
+    async def act(scene):
+        await scene.client.queues.create("q", partitions=8, ordered_by="key")
+        census = broker_of(scene.site.machines[0]).parts.key_census
+        async with scene.client.producer() as producer:
+            for number in range(8):  # after this, all leaders must ask
+                assert await send(producer, KEYS[number], number)
+            monkeypatch.setattr(census, "ask", ask := Mock(wraps=census.ask))
+            for number in range(8):
+                await producer.send("q", b"", key=KEYS[number], partition=number)
+        assert 0 < ask.call_count <= 2
 
     play(act, **LONE_AND_IDLE)

@@ -42,8 +42,18 @@ class KeyGate:
         """Whether the partition's writes must be offered to `holds`. This spares the others decoding their keys."""
         return False
 
-    def holds(self, leader: LeaderTerm, keys: Iterable[bytes | None], resume: Callable[[KeyVerdict], None]) -> bool:
-        """Whether a write must wait. If so, `resume` is called later, in the order of arrival."""
+    def holds(
+        self,
+        leader: LeaderTerm,
+        keys: Iterable[bytes | None],
+        resume: Callable[[KeyVerdict], None],
+        *,
+        is_retried: bool,
+    ) -> bool:
+        """Whether a write must wait. If so, `resume` is called later, in the order of arrival.
+
+        `is_retried`: the node sends it again after a refusal, so it need not hold up others while its keys settle.
+        """
         return False
 
 

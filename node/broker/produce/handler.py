@@ -96,7 +96,8 @@ class ProduceHandler:
     def _is_held(self, write: BatchWrite) -> bool:
         """Offer a write to the key gate. The keys of a delayed batch are checked only when it is due."""
         keys = [] if write.request.HasField("delayed") else open_batch(write.prepared.batch, OPEN_LIMITS).keys
-        if not self._registry.key_gate.holds(write.leader, keys, partial(self._resume, write)):
+        is_letter = Exempt.DISK in write.options.exempt
+        if not self._registry.key_gate.holds(write.leader, keys, partial(self._resume, write), is_retried=is_letter):
             return False
         message = "the other partitions have not told in time which keys wait there"
         write.refuse = partial(write.fail, make_error(client_pb2.TIMED_OUT, message, outcome=client_pb2.NOT_APPENDED))

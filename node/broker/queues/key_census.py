@@ -19,6 +19,7 @@ from quorumlog.node.broker.core.service import Service
 from quorumlog.node.compaction.cleaner import STEP_RECORDS, end_of
 from quorumlog.node.metadata.key_placement import KeyHash, guarded_queues
 from quorumlog.node.metadata.topics import Topic
+from quorumlog.node.queues.keys import hash_of_key
 from quorumlog.node.queues.waiting_keys import KeyStretch, WaitingKeys, misfits_of, summarize
 from quorumlog.node.replica.records import plan_read
 from quorumlog.node.replica.replica import CommittedEntry, Replica
@@ -35,7 +36,7 @@ from quorumlog.proto.internal_pb2 import ConfigureQueues, QueueCommand, WaitingK
 from quorumlog.raft import EntryKind
 
 CALL_SECONDS: Final = 5.0
-RESEND_SECONDS: Final = (0.5, 1.0)
+RESEND_SECONDS: Final = (1.0, 2.0)
 READ_BYTES: Final = 256 << 10
 RECORDS_MAX: Final = 50_000
 """Only so many records at the end of a backlog are read, because writes wait meanwhile."""
@@ -100,6 +101,11 @@ class KeyCensus(Service):
         """Remember which hashes a write does not fit, even if it will be refused."""
         misfits = misfits_of(keys, leader.replica.descriptor.partition, partitions)
         self._census(leader, partitions).misfit_at.update(dict.fromkeys(misfits, self._context.clock.now()))
+
+    def waits_at(self, leader: LeaderTerm, key: bytes) -> bool:
+        """Whether the key waited in the log of this node's leader when that last answered."""
+        census = self._censuses.get(leader)
+        return census is not None and hash_of_key(key) in census.waiting.last_offsets
 
     @override
     def tick(self, now: float) -> None:

@@ -19,6 +19,7 @@ from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.registry import KeyGate, KeyVerdict
 from quorumlog.node.broker.queues.admin import QueueAdminHandler
 from quorumlog.node.broker.queues.key_census import KeyCensus
+from quorumlog.node.broker.queues.key_rounds import QUERY_KEYS, KeyRounds
 from quorumlog.node.containment import RequestOwner
 from quorumlog.node.metadata.key_placement import PARTITIONERS, KeyHash, fits, guarded_queues, placement_of
 from quorumlog.node.metadata.topics import Topic
@@ -26,15 +27,13 @@ from quorumlog.node.queues.keys import hash_of_key
 from quorumlog.node.util.tasks import Callback, Refused
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.internal_pb2 import PlaceKeysRequest, WaitingKeysAnswer, WaitingKeysQuery
+from quorumlog.proto.internal_pb2 import PlaceKeysRequest, WaitingKeysAnswer
 
 PATIENCE_SECONDS: Final = 3.0
 """How long a write that fits the topic's last hash waits for its keys to be settled elsewhere. After partitions are
 added, that lets the workers finish what a producer has sent before it noticed them.
 """
 PAUSE_SECONDS: Final = 0.1
-QUERY_KEYS: Final = 10_000
-"""No further write joins a query that has so many keys."""
 
 _Elsewhere = dict[bytes, int]
 """For each key that waits in another partition: that partition."""
@@ -43,7 +42,8 @@ _Elsewhere = dict[bytes, int]
 @dataclass(slots=True)
 class _HeldWrite:
     keys: set[bytes]
-    arrived_at: float
+    patient_until: float
+    """From then on it is refused if a key waits elsewhere."""
     resume: Callable[[KeyVerdict], None]
 
 
@@ -54,6 +54,7 @@ class QueueKeyGate(KeyGate):
         self._context = context
         self._catalogue = context.catalogue
         self._census = census
+        self._rounds = KeyRounds(context, census)
         self._admin = admin
         self._lines: dict[LeaderTerm, deque[_HeldWrite]] = {}
         """The held writes of each leader that has any, in the order of their arrival."""
@@ -66,12 +67,20 @@ class QueueKeyGate(KeyGate):
         return bool(guarded_queues(self._catalogue, topic)) or leader in self._lines
 
     @override
-    def holds(self, leader: LeaderTerm, keys: Iterable[bytes | None], resume: Callable[[KeyVerdict], None]) -> bool:
+    def holds(
+        self,
+        leader: LeaderTerm,
+        keys: Iterable[bytes | None],
+        resume: Callable[[KeyVerdict], None],
+        *,
+        is_retried: bool,
+    ) -> bool:
         distinct = set(filter(None, keys))  # librdkafka spreads empty keys like missing ones
         if leader not in self._lines and self._passes(leader, distinct):
             return False
         containment = self._context.containment
-        write = _HeldWrite(distinct, self._context.clock.now(), containment.bind(resume))
+        patient_until = self._context.clock.now() + (0 if is_retried else PATIENCE_SECONDS)
+        write = _HeldWrite(distinct, patient_until, containment.bind(resume))
         if leader in self._lines:
             self._lines[leader].append(write)
         else:
@@ -148,11 +157,16 @@ class QueueKeyGate(KeyGate):
         if (latest := self._guarded(leader)) is None or latest[1] != placement:
             return  # the other leaders may no longer ask this one
         self._advance(topic, placement, answers)
-        elsewhere = _waiting_elsewhere(leader, keys, answers)
+        # A key that waits here belongs here, even while a rival asks about it.
+        elsewhere = {
+            key: other
+            for key, other in _waiting_elsewhere(leader, keys, answers).items()
+            if not self._census.waits_at(leader, key)
+        }
         for _ in range(count):
             write = line[0]
             blocked = write.keys.intersection(elsewhere)
-            is_patient = self._context.clock.now() < write.arrived_at + PATIENCE_SECONDS
+            is_patient = self._context.clock.now() < write.patient_until
             if blocked and is_patient and _fits(leader, placement, write.keys):
                 await self._context.tasks.sleep(PAUSE_SECONDS)
                 return
@@ -162,11 +176,9 @@ class QueueKeyGate(KeyGate):
     async def _ask(self, leader: LeaderTerm, topic: Topic, keys: set[bytes]) -> list[WaitingKeysAnswer]:
         """The claim ends with the answers, so the writes must be appended without another wait."""
         hashed = set(map(hash_of_key, keys))
-        queries = [WaitingKeysQuery(keys=hashed) for _ in topic.partitions]
-        queries[leader.replica.descriptor.partition].ClearField("keys")
         self._census.claims[leader] = hashed
         try:
-            return await self._census.ask(topic, queries)
+            return await self._rounds.ask(topic, leader.replica.descriptor.partition, hashed)
         finally:
             self._census.claims.pop(leader, None)
 

@@ -290,7 +290,7 @@ class TimerRunner:
             return
         keys = [pb.Record.FromString(record).key for _, record in loaded]
         resume = partial(self._on_verdict, failures, loaded, keys)
-        if not gate.holds(self._leader, keys, resume):
+        if not gate.holds(self._leader, keys, resume, is_retried=True):
             resume(KeyVerdict())
 
     def _on_verdict(self, failures: int, loaded: Loaded, keys: list[bytes], verdict: KeyVerdict) -> None:
