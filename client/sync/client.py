@@ -365,6 +365,7 @@ class Client:
         """Send a request and return the first reply; see `quorumlog.aio.Client.request`.
 
         Args:
+            topic: the queue that is to answer, or a topic that has at most one queue for this request.
             value, key, headers: the request, as for `Producer.send`.
             value_codec, key_codec: encode the request.
             reply_codec: decodes the reply. None: `value_codec`.
