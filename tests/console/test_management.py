@@ -201,9 +201,9 @@ def test_what_was_declared_reads_back_exactly(http, default):
         http(f"PUT /api/{path.replace('/', '/first/')}", body, 201)
     http("POST /api/bindings/first/e/noted/q/plain", {"arguments": arguments}, 201)
     http("PUT /api/queues/first/large", {"arguments": {"note": "x" * 3000}}, 400)
-    http("PUT /api/vhosts/copy", {"default_queue_type": default}, 201)
-    http("POST /api/definitions/copy", http("GET /api/definitions/first"), None)
-    for vhost in "first", "copy":
+    http("PUT /api/vhosts/second", {"default_queue_type": default}, 201)
+    http("POST /api/definitions/second", http("GET /api/definitions/first"), None)
+    for vhost in "first", "second":
         for path, body in declared.items():
             found = http(f"GET /api/{path.replace('/', f'/{vhost}/')}")
             assert {key: found[key] for key in body} == body

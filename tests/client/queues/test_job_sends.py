@@ -6,6 +6,7 @@ The sends go to a fake cluster, which can hold and refuse them.
 import asyncio
 import contextlib
 import contextvars
+import logging
 import signal
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -53,6 +54,14 @@ def outcome(client, name, count):
     return acked, {letter.value.decode() for letter in client.queues.peek(f"{name}.dead", limit=100)}
 
 
+@contextlib.contextmanager
+def logging_failures():
+    try:
+        yield
+    except quorumlog.QuorumlogError:
+        logging.getLogger(__name__).exception("a job has failed")
+
+
 @pytest.fixture(params=["run", *(pytest.param(way, marks=pytest.mark.slow) for way in OTHER_WAYS)])
 def work(request, cluster, client, name):
     """Calls a blocking handler with so many jobs, and closes the worker."""
@@ -62,7 +71,7 @@ def work(request, cluster, client, name):
             if request.param != "with":
                 worker.run(partial(handle, worker), concurrency=3 if request.param == "threads" else 1)
             for job in worker:
-                with job:
+                with logging_failures(), job:
                     handle(worker, job)
 
     async def with_asyncio(handle):
@@ -70,8 +79,9 @@ def work(request, cluster, client, name):
             if request.param == "asyncio run":
                 await worker.run(partial(asyncio.to_thread, handle, worker))
             async for job in worker:
-                async with job:
-                    await asyncio.gather(asyncio.to_thread(handle, worker, job))
+                with logging_failures():
+                    async with job:
+                        await asyncio.gather(asyncio.to_thread(handle, worker, job))
 
     def run(handler, count):
         started = []
