@@ -122,7 +122,7 @@ test-in-real-time: setup
 
 # The short tests for other versions of Python and of our dependencies.
 CLIENT_TESTS := $(patsubst %,tests/proto/test_%.py,batch columns errors items rows) \
-	$(patsubst %,tests/client/test_%.py,asking codecs consuming detached encoding producing) \
+	$(patsubst %,tests/client/test_%.py,asking codecs consuming detached encoding lost_answers producing) \
 	tests/packaging/test_versions.py::test_the_client_works_with_a_real_node \
 	tests/tidy/test_private_names.py::test_the_library_has_the_name
 EXTRAS_TESTS := $(patsubst %,tests/client/test_%.py,arrow cron schema_writers) tests/proto/test_compression.py \

@@ -16,6 +16,7 @@ from quorumlog.aio.credentials import ChannelWithLogin, Login, TokenCredentials
 from quorumlog.aio.http2.channel import Channel
 from quorumlog.aio.resolving import ips_of, open_first
 from quorumlog.aio.rpc.dialing import AS_ADVERTISED, ChannelWithMetadata, Dialing
+from quorumlog.aio.rpc.lost_answers import ChannelWithAnswers
 from quorumlog.aio.rpc.renewal import TokenRenewal
 from quorumlog.aio.rpc.tls import ClientTls, lack_of_tls
 from quorumlog.aio.rpc.trouble import TroubleLog
@@ -118,16 +119,17 @@ class Connection:
         self._tls = tls
         self._files = files = None if tls is None else tls.files
         target = dialing.shortcuts.get(address, address)
+        channel: Channel | ChannelWithAnswers
         if own_transport or not grpcio_can_run():
             channel = Channel(target, None if tls is None else tls.context, MESSAGE_BYTES_MAX)
-            self.channel = cast("aio.Channel", channel)
         elif files is None:
-            self.channel = aio.insecure_channel(target, options=_OPTIONS)
+            channel = ChannelWithAnswers(aio.insecure_channel(target, options=_OPTIONS))
         else:
             credentials = grpc.ssl_channel_credentials(files.authorities, files.key or None, files.certificate or None)
             name = dialing.server_name and dialing.server_name(address)
             override = [("grpc.ssl_target_name_override", name)] if name else []
-            self.channel = aio.secure_channel(target, credentials, options=[*_OPTIONS, *override])
+            channel = ChannelWithAnswers(aio.secure_channel(target, credentials, options=[*_OPTIONS, *override]))
+        self.channel = cast("aio.Channel", channel)
         calls = self.channel
         if dialing.metadata is not None:
             calls = cast("aio.Channel", ChannelWithMetadata(calls, dialing.metadata))
