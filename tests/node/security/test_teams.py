@@ -189,7 +189,9 @@ def test_accepted_messages_wait_while_the_route_of_a_deleted_user_is_stopped(sit
     dying = shop if stopped == "dead-letter exchange" else bank
     dying.queue_declare(f"{own}.first", durable=True, arguments={DLX: own, "x-message-ttl": 0})
     site.native.users.delete(leaver)
-    namesake = [acl_to_wire(acl_of(leaver, f"read {kind} {own}*")) for kind in KINDS]
+    # It may do all that the route needs. No route passes to an administrator, so only its name could give it this one.
+    grants = "all cluster", *(f"all {kind} {own}*" for kind in KINDS)
+    namesake = [acl_to_wire(acl_of(leaver, grant)) for grant in grants]
     site.rpc("AlterSecurity", "admin", create_users=[{"name": leaver, "credentials": CREDENTIALS}], add_acls=namesake)
 
     if is_delayed:
