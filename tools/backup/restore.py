@@ -17,6 +17,7 @@ from quorumlog.proto.names import MQTT_MESSAGES, serves_mqtt
 from quorumlog.tools.backup import aging, mqtt, plan
 from quorumlog.tools.backup.attached import plan_attached
 from quorumlog.tools.backup.folder import DAMAGED_HINT, Backup, Folder, size_of
+from quorumlog.tools.backup.owners import Owners
 from quorumlog.tools.backup.protection import Protection, check_protected
 from quorumlog.tools.backup.remote import OnProgress, Partition, Remote, for_each, partitions_of
 from quorumlog.tools.backup.replay import Replay
@@ -56,6 +57,7 @@ class RestoreRun:
         self._folder = folder
         self.backup = backup
         """What is restored; `select` narrows it."""
+        self._all_contents = backup.contents
         self.attached: list[pb.CreateQueueRequest] = []
         """Queues that are restored beside `backup`, onto live topics."""
         self._schemas = SchemaRestore(remote, folder, backup, skip=skip_schemas)
@@ -130,7 +132,8 @@ class RestoreRun:
             new_ids = {queue.name: queue.queue_id for queue in target.queues}
             self._queue_ids = {queue.queue_id: new_ids.get(queue.name, 0) for queue in saved.queues}
             created = (topic for topic in target.topics if topic.topic_id in self._topics)
-            await for_each(partitions_of(created), self._restore_partition)
+            owners = Owners(self._all_contents, target, whole=self._whole)
+            await for_each(partitions_of(created), partial(self._restore_partition, owners))
             await for_each(self.backup.contents.groups, partial(self._restore_offsets, target.feature_level))
             for attached in self.attached:
                 await self._import(bp.ImportClusterRequest(attach=attached))
@@ -184,7 +187,7 @@ class RestoreRun:
             else:
                 return
 
-    async def _restore_partition(self, partition: Partition) -> None:
+    async def _restore_partition(self, owners: Owners, partition: Partition) -> None:
         old = self._topics[partition.topic.topic_id].partitions
         if partition.number >= len(old):  # added during the restore
             return
@@ -193,7 +196,7 @@ class RestoreRun:
         files = self.backup.contents.partitions[group_id]
         retained_is_newer = self._has_original_retained and partition.topic.name == MQTT_MESSAGES
         replayed = await asyncio.to_thread(self._replay, files, retained_is_newer=retained_is_newer)
-        entries = (entry.SerializeToString() for entry in replayed)
+        entries = (owners.fitted(entry).SerializeToString() for entry in replayed)
         waiting: deque[bytes] = deque()
         imported = 0
         while True:
