@@ -94,7 +94,7 @@ DOCUMENTED = {
 
 ADAPTERS = (
     "client/aio/sql/deadlines.py",
-    "client/aio/sql/drivers.py",
+    "client/aio/sql/drivers/",
     "client/aio/sql/sessions.py",
     "client/schemas/remote.py",
     "client/schemas/serializers.py",
@@ -167,6 +167,8 @@ def defined_anywhere():
 def foreign_names(source):
     """Yield the line and name of each use of what is not ours. An object's type is unknown, so names must tell."""
     ours = defined_in(source) if source.name.startswith(ADAPTERS) else defined_anywhere()
+    if source.name.startswith("client/aio/sql/drivers/"):
+        ours = ours | {"_connection"}  # of their base class
     libraries = {name for name, path in imports(source).items() if not is_ours(path)}
     for node in nodes(source):
         match node:
