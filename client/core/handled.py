@@ -56,8 +56,9 @@ class Handled:
             self._take_inbox().forget()
 
     def _take_inbox(self) -> Inbox:
-        inbox, self._inbox = self._inbox, None
+        inbox = self._inbox
         assert inbox is not None
+        self._inbox = None
         return inbox
 
 
