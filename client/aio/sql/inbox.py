@@ -82,7 +82,9 @@ def _handled_for(message: object) -> Handled | None:
 
 async def _insert(database: Database, name: str, message_id: str, marker: int | None) -> bool:
     if marker is not None and database.vendor == "postgresql":
-        return await schema.insert(database, _INSERT_AND_MARK, name=name, id=message_id, marker=str(marker))
+        return await schema.insert(
+            database, _INSERT_AND_MARK, is_watched=True, name=name, id=message_id, marker=str(marker)
+        )
     return await schema.insert(database, _INSERT, name=name, id=message_id)
 
 

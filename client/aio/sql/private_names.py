@@ -10,10 +10,10 @@ from pkgutil import resolve_name
 from quorumlog.errors import InvalidRequest
 
 NEEDED: dict[str, dict[str, tuple[str, ...]]] = {
-    "aiomysql": {"aiomysql:Connection": ("_reader", "_writer")},
+    "aiomysql": {"aiomysql:Connection": ("_password", "_reader", "_result", "_ssl_context", "_writer")},
     "aiosqlite": {"aiosqlite:Connection": ("_conn", "_execute")},
     "asyncpg": {"asyncpg:Connection": ("_top_xact", "_transport"), "asyncpg.transaction:Transaction": ("_state",)},
-    "pymysql": {"pymysql.connections:Connection": ("_sock",)},
+    "pymysql": {"pymysql.connections:Connection": ("_result", "_sock")},
     "sqlalchemy.dialects.postgresql.asyncpg": {
         "sqlalchemy.dialects.postgresql.asyncpg:AsyncAdapt_asyncpg_connection": (
             "_prepared_statement_cache",

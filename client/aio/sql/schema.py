@@ -84,10 +84,11 @@ async def check(database: Database) -> None:
     await _check_version(database)
 
 
-async def insert(database: Database, statement: str, **parameters: object) -> bool:
+async def insert(database: Database, statement: str, *, is_watched: bool = False, **parameters: object) -> bool:
     """Run an INSERT that selects from `quorumlog_format` by `:version`, which saves a round trip for `check`."""
+    execute = database.insert_entry if is_watched else database.execute
     try:
-        result = await database.execute(statement, version=VERSION, **parameters)
+        result = await execute(statement, version=VERSION, **parameters)
     except Exception as error:
         if code_of(error) == DUPLICATE_KEY and "{unless_present}" in statement:
             return False

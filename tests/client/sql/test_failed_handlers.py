@@ -82,7 +82,7 @@ def work(client, queue, handler, **options):
 
 
 def sees_rollbacks(url, library):
-    return url.startswith("sqlite") or library.endswith(("session", "psycopg", "mysql"))
+    return url.startswith("sqlite") or library.endswith(("session", "psycopg", "psycopg2", "mysql"))
 
 
 def fails(job):

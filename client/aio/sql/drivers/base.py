@@ -103,6 +103,10 @@ class Database:
     def _in_transaction(self) -> bool | None:
         return None
 
+    async def insert_entry(self, statement: str, **parameters: object) -> Result:
+        """Run the INSERT of a row that `watch_commit` may follow."""
+        return await self.execute(statement, **parameters)
+
     async def watch_commit(self, row: InboxRow) -> None:
         """Prepare `lacks_commit` for a row that was just written."""
 

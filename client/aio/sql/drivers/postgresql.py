@@ -1,18 +1,62 @@
 """Connections of psycopg, psycopg2 and asyncpg."""
 
-from contextlib import suppress
+import os
+import weakref
+from collections.abc import Hashable
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from importlib import import_module
 from typing import Any, override
 
 from quorumlog.aio.sql.drivers.base import Database, Result, fetch, numbered, pyformat, resolved
 from quorumlog.aio.sql.inbox_rows import VISIBLE, InboxRow
 from quorumlog.aio.sql.rollback_calls import after_rollback
+from quorumlog.aio.sql.witnesses import SILENT_SECONDS, ask_witness
 from quorumlog.errors import InvalidRequest
+
+# It needs no privilege, and no search path. A standby may not know yet.
+_STATUS = "SELECT pg_catalog.txid_status({transaction_id:d}) WHERE NOT pg_catalog.pg_is_in_recovery()"
+
+
+@dataclass(frozen=True)
+class _Login:
+    library: str
+    parameters: dict[str, str] = field(repr=False)
+    """libpq's, with the password."""
+
+    @property
+    def account(self) -> Hashable:
+        return self.library, *map(self.parameters.get, ("host", "hostaddr", "port", "dbname", "user"))
+
+    def connect(self) -> Any:
+        parameters = {"connect_timeout": SILENT_SECONDS} | self.parameters
+        connection = import_module(self.library).connect(**parameters)
+        connection.autocommit = True
+        if hasattr(connection, "prepare_threshold"):
+            connection.prepare_threshold = None  # see `sqlalchemy._unprepared`
+        return connection
+
+
+_logins: weakref.WeakKeyDictionary[Any, _Login] = weakref.WeakKeyDictionary()
+"""By connection, because libpq takes long to list the parameters."""
+
+
+def _is_uncommitted(transaction_id: int, witness: Any) -> bool | None:
+    with closing(witness.cursor()) as cursor:
+        cursor.execute(_STATUS.format(transaction_id=transaction_id))
+        [status] = cursor.fetchone() or [None]
+    return None if status is None else bool(status != "committed")
 
 
 class Psycopg(Database):
     """A connection of psycopg 3, blocking or for asyncio."""
 
+    _library = "psycopg"
     _watched: InboxRow
+    _transaction_id: int
+    """Of the watched row."""
+    _login: _Login
     _is_rolled_back = False
     """Whether `rollback` has undone the watched row on a pool's connection."""
 
@@ -41,6 +85,24 @@ class Psycopg(Database):
         return None if hasattr(self._connection, "_pool") else True
 
     @override
+    async def insert_entry(self, statement: str, **parameters: object) -> Result:
+        result = await self.execute(f"{statement} RETURNING txid_current()", **parameters)
+        if result.rows:
+            self._transaction_id = int(result.rows[0][0])
+            self._login = self._read_login()  # a closed connection no longer tells
+        return result
+
+    def _read_login(self) -> _Login:
+        if (login := _logins.get(self._connection)) is None:
+            login = _Login(self._library, self._parameters())
+            _logins[self._connection] = login
+        return login
+
+    def _parameters(self) -> dict[str, str]:
+        """Of several hosts, psycopg has given libpq only the one that it has chosen."""
+        return {one.keyword.decode(): os.fsdecode(one.val) for one in self._connection.pgconn.info if one.val}
+
+    @override
     async def watch_commit(self, row: InboxRow) -> None:
         self._watched = row
         if hasattr(self._connection, "_pool"):
@@ -53,9 +115,13 @@ class Psycopg(Database):
     async def lacks_commit(self, row: InboxRow, *, may_ask: bool) -> bool | None:
         if self._is_rolled_back:
             return True
-        if not may_ask or hasattr(self._connection, "_pool"):  # a pool may close it at any moment
-            return None
-        return await self._lacks_row(row)
+        is_pooled = hasattr(self._connection, "_pool")  # a pool may close it at any moment
+        if may_ask and not is_pooled and (lacks := await self._lacks_row(row)) is not None:
+            return lacks
+        return await self._ask_witness(blocking=not (may_ask and self.is_async))
+
+    async def _ask_witness(self, *, blocking: bool) -> bool | None:
+        return await ask_witness(self._login, partial(_is_uncommitted, self._transaction_id), blocking=blocking)
 
     async def _lacks_row(self, row: InboxRow) -> bool | None:
         with suppress(Exception):  # it is closed or broken
@@ -76,11 +142,13 @@ class Psycopg(Database):
         values = [value.encode(self._connection.info.encoding) for value in row.columns.values()]
         pgconn.send_query_params(numbered(VISIBLE, list(row.columns)).encode(), values)
         [result] = await resolved(self._connection.wait(generators.execute(pgconn)))
-        return result.status == pq.ExecStatus.TUPLES_OK and not result.ntuples  # the user may lack SELECT
+        return not result.ntuples if result.status == pq.ExecStatus.TUPLES_OK else None  # the user may lack SELECT
 
 
 class Psycopg2(Psycopg):
     """A connection of psycopg2."""
+
+    _library = "psycopg2"
 
     @override
     async def _execute(self, sql: str, parameters: dict[str, object]) -> Result:
@@ -95,12 +163,22 @@ class Psycopg2(Psycopg):
         return await super().autocommits()
 
     @override
+    def _parameters(self) -> dict[str, str]:
+        info = self._connection.info
+        # Of several hosts, only this one knows the transaction.
+        parameters = info.dsn_parameters | {"host": info.host, "port": str(info.port), "password": info.password}
+        if "," in parameters.get("hostaddr", ""):  # it does not tell which of them it has chosen
+            del parameters["hostaddr"]
+        return {name: value for name, value in parameters.items() if value}
+
+    @override
     async def watch_commit(self, row: InboxRow) -> None:
         pass  # its `rollback` cannot be replaced
 
     @override
     async def lacks_commit(self, row: InboxRow, *, may_ask: bool) -> bool | None:
-        return None  # a query begins a transaction, which a pool's next borrower could join before it is ended
+        # A query on the connection begins a transaction, which a pool's next borrower could join before it is ended.
+        return await self._ask_witness(blocking=True)
 
 
 class Asyncpg(Database):
@@ -144,6 +222,11 @@ class Asyncpg(Database):
 
     @override
     async def lacks_commit(self, row: InboxRow, *, may_ask: bool) -> bool | None:
-        if self._block is None or (state := self._block._state.name) == "STARTED":
+        if self._block is None:
             return None
-        return bool(state != "COMMITTED")
+        if (state := self._block._state.name) != "STARTED":
+            return bool(state != "COMMITTED")
+        try:
+            return self._connection.is_closed() or None
+        except Exception:  # noqa: BLE001 - it is back in its pool, which has rolled back
+            return True
