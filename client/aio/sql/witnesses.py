@@ -11,8 +11,9 @@ import threading
 from collections.abc import Callable, Hashable
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
+from quorumlog.util.clock import monotonic
 from quorumlog.util.process import PROCESS
 
 ANSWER_SECONDS = 10.0
@@ -20,6 +21,8 @@ SILENT_SECONDS = 60
 """When a silent connection is given up. Handlers wait only for `ANSWER_SECONDS` of that time."""
 IDLE_SECONDS = 2.0
 """When an unused connection is closed. PostgreSQL's DROP DATABASE waits 5 s for that."""
+FIRST_PAUSE_SECONDS = 1.0
+_LONGEST_PAUSE_SECONDS = 300.0
 _WARNING = "no second database connection could check an inbox entry, so a rollback or close may go unnoticed: %s"
 
 _log = logging.getLogger("quorumlog")
@@ -28,15 +31,30 @@ _witnesses: dict[Hashable, _Witness] = {}
 _lock = threading.Lock()
 
 
-class Login(Protocol):
-    """The parameters of a program's connection."""
+class Login:
+    """The parameters of one of the program's connections.
+
+    Its password or token may have expired since. So it pauses after a failure, or each message would cost a failed
+    login. The program's next connection has another login, which is tried at once.
+    """
+
+    pause_seconds = 0.0
+    """0 unless the latest try has failed."""
+    paused_until = 0.0
 
     @property
     def account(self) -> Hashable:
         """The server and the user. Not the password, which may be a new token for each connection."""
+        raise NotImplementedError
 
     def connect(self) -> Any:
         """Open a blocking connection in autocommit mode."""
+        raise NotImplementedError
+
+    def pause(self) -> None:
+        """Twice as long as after the previous failure."""
+        self.pause_seconds = min(2 * self.pause_seconds or FIRST_PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS)
+        self.paused_until = monotonic() + self.pause_seconds
 
 
 type Query = Callable[[Any], bool | None]
@@ -109,13 +127,19 @@ class _Witness:
             with suppress(Exception):  # the server may have ended it since the last question
                 return query(self._connection)
             self._disconnect()
+        if monotonic() < login.paused_until:
+            return None
         try:
             self._connection = login.connect()
-            return query(self._connection)
+            answer = query(self._connection)
         except Exception as error:  # noqa: BLE001 - each library has its own exception types
             self._disconnect()
-            self._warn(error)
+            if not login.pause_seconds:
+                self._warn(error)
+            login.pause()
             return None
+        login.pause_seconds = 0.0
+        return answer
 
     def _warn(self, cause: object) -> None:
         if not self._has_warned:

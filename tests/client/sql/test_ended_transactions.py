@@ -4,11 +4,13 @@ import asyncio
 import threading
 from contextlib import closing, suppress
 from inspect import iscoroutinefunction
+from unittest.mock import Mock
 
 import asyncpg
 import psycopg
 import psycopg2
 import psycopg2.pool
+import pymysql
 import pytest
 from psycopg_pool import ConnectionPool
 
@@ -18,6 +20,7 @@ from quorumlog.aio.sql import witnesses
 from quorumlog.aio.sql.drivers import database_of, resolved
 from tests.client.sql.helpers import user_with
 from tests.client.sql.libraries import LIBRARIES
+from tests.client.sql.mariadb import arguments_of
 from tests.harness.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -89,9 +92,9 @@ def test_a_closed_connection_fails_its_job_unless_it_has_committed(url, library,
 @pytest.mark.parametrize("library", ["pymysql", "aio-mysql"])
 def test_a_rollback_statement_fails_its_job(url, library, is_acked):
     handle = ending_with(url, library)
-    for steps in ["ROLLBACK"], ["ROLLBACK", "SELECT 1"]:
+    for steps in [], ["ROLLBACK"], ["ROLLBACK", "SELECT 1"], ["ROLLBACK", "begin"]:
         assert not is_acked(handle, steps), steps
-    for steps in ["commit"], ["COMMIT"], ["commit", "SELECT 1"]:
+    for steps in ["commit"], ["COMMIT"], ["commit", "SELECT 1"], ["commit", "begin"], ["commit", "BEGIN"]:
         assert is_acked(handle, steps), steps
     assert is_acked(ending_with(user_with(url, APPLICATION), library), ["COMMIT"])
 
@@ -173,6 +176,25 @@ def test_a_committed_job_is_acked_if_the_server_refuses_a_second_connection(url,
         assert is_acked(book, own, own.commit)
         assert not is_acked(book, own, lambda: None)
     assert "WARNING" in caplog.text
+
+
+@pytest.mark.parametrize("url", ["postgresql", "mysql"], indirect=True)
+def test_an_expired_password_is_not_tried_for_each_job(url, db, is_acked, monkeypatch):
+    def commit():
+        own.cursor().execute("COMMIT")
+
+    is_mysql = url.startswith("mysql")
+    library = pymysql if is_mysql else psycopg2
+    login = arguments_of(user_with(url, {"format": "select", "inbox": "select, insert"}))
+    monkeypatch.setattr(witnesses, "FIRST_PAUSE_SECONDS", 300)
+    with closing(library.connect(**login)) as own:
+        db.execute(f"alter user {login['user']} {'identified by' if is_mysql else 'password'} 'renewed'")
+        db.commit()
+        monkeypatch.setattr(library, "connect", connect := Mock(wraps=library.connect))
+        assert all(is_acked(book, own, commit) for _ in range(3))
+        assert connect.call_count == 1
+    with closing(library.connect(**login | {"password": "renewed"})) as own:
+        assert not is_acked(book, own, lambda: own.cursor().execute("ROLLBACK"))
 
 
 @on_postgresql

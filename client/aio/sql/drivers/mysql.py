@@ -1,6 +1,7 @@
 """Connections of PyMySQL, mysqlclient and aiomysql."""
 
 import ssl
+import weakref
 from collections.abc import Hashable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -13,7 +14,7 @@ from quorumlog.aio.sql.drivers.base import Database, Result, fetch, pyformat, re
 from quorumlog.aio.sql.failures import DENIED, code_of
 from quorumlog.aio.sql.inbox_rows import VISIBLE, InboxRow
 from quorumlog.aio.sql.rollback_calls import after_rollback
-from quorumlog.aio.sql.witnesses import SILENT_SECONDS, ask_witness
+from quorumlog.aio.sql.witnesses import SILENT_SECONDS, Login, ask_witness
 
 _IN_TRANSACTION = 1
 """A flag of the server status in MySQL's protocol."""
@@ -34,8 +35,8 @@ class _Place(NamedTuple):
     hostname: str
 
 
-@dataclass(frozen=True)
-class _Login:
+@dataclass
+class _Login(Login):
     host: str
     port: int
     unix_socket: str | None
@@ -46,9 +47,11 @@ class _Login:
     """True: with the default context."""
 
     @property
+    @override
     def account(self) -> Hashable:
         return self.host, self.port, self.unix_socket, self.user, self.charset
 
+    @override
     def connect(self) -> Any:
         return import_module("pymysql").connect(  # aiomysql requires it
             host=self.host,
@@ -63,6 +66,10 @@ class _Login:
             connect_timeout=SILENT_SECONDS,
             read_timeout=SILENT_SECONDS,
         )
+
+
+_logins: weakref.WeakKeyDictionary[Any, _Login] = weakref.WeakKeyDictionary()
+"""By connection, so that a login's pause lasts."""
 
 
 def _is_missing(row: InboxRow, place: _Place, witness: Any) -> bool | None:
@@ -124,14 +131,17 @@ class PyMySql(Database):
     async def lacks_commit(self, row: InboxRow, *, may_ask: bool) -> bool | None:
         if self._is_rolled_back:
             return True
+        has_begun = self._connection.server_status & _IN_TRANSACTION  # as of the last write, commit or rollback
+        is_missing = None
         # `commit` leaves no result. After a statement, COMMIT and ROLLBACK look alike.
-        if self._connection._result is not None and (login := self._login()) is not None:
+        may_hide_end = self._connection._result is not None or (has_begun and self._is_closed())
+        if may_hide_end and (login := self._login()) is not None:
             blocking = not (may_ask and self.is_async)
-            if await ask_witness(login, partial(_is_missing, row, self._place), blocking=blocking):
-                return True
-        if not self._connection.server_status & _IN_TRANSACTION:  # it is as of the last write, commit or rollback
-            return False
-        return True if self._is_closed() else None
+            is_missing = await ask_witness(login, partial(_is_missing, row, self._place), blocking=blocking)
+        if is_missing or not has_begun:
+            return bool(is_missing)
+        # The transaction that a close has ended may be a later one than the row's.
+        return is_missing is None if self._is_closed() else None
 
     def _login(self) -> _Login | None:
         connection = self._connection
@@ -141,7 +151,7 @@ class PyMySql(Database):
 
     def _login_with(self, password: str | bytes, tls: ssl.SSLContext | bool | None) -> _Login:
         connection = self._connection
-        return _Login(
+        login = _Login(
             host=connection.host,
             port=connection.port,
             unix_socket=connection.unix_socket,
@@ -150,6 +160,9 @@ class PyMySql(Database):
             password=password,
             tls=tls if tls and connection.server_capabilities & _OFFERS_TLS else False,
         )
+        if _logins.get(connection) != login:
+            _logins[connection] = login
+        return _logins[connection]
 
     def _is_closed(self) -> bool:
         return not self._connection.open

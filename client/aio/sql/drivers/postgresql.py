@@ -12,23 +12,25 @@ from typing import Any, override
 from quorumlog.aio.sql.drivers.base import Database, Result, fetch, numbered, pyformat, resolved
 from quorumlog.aio.sql.inbox_rows import VISIBLE, InboxRow
 from quorumlog.aio.sql.rollback_calls import after_rollback
-from quorumlog.aio.sql.witnesses import SILENT_SECONDS, ask_witness
+from quorumlog.aio.sql.witnesses import SILENT_SECONDS, Login, ask_witness
 from quorumlog.errors import InvalidRequest
 
 # It needs no privilege, and no search path. A standby may not know yet.
 _STATUS = "SELECT pg_catalog.txid_status({transaction_id:d}) WHERE NOT pg_catalog.pg_is_in_recovery()"
 
 
-@dataclass(frozen=True)
-class _Login:
+@dataclass
+class _Login(Login):
     library: str
     parameters: dict[str, str] = field(repr=False)
     """libpq's, with the password."""
 
     @property
+    @override
     def account(self) -> Hashable:
         return self.library, *map(self.parameters.get, ("host", "hostaddr", "port", "dbname", "user"))
 
+    @override
     def connect(self) -> Any:
         parameters = {"connect_timeout": SILENT_SECONDS} | self.parameters
         connection = import_module(self.library).connect(**parameters)
