@@ -13,9 +13,13 @@ from tests.harness.waiting import until_async
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 SERVES = "import signal; signal.pause()"
-STOPS = (
-    "import signal, sys; signal.signal(signal.SIGTERM, lambda *_: sys.exit(0)); print('up', flush=True); signal.pause()"
-)
+STOPS = """
+import signal, sys, time
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+print('up', flush=True)
+while True:
+    time.sleep(0.05)  # `pause` would sleep through a signal that comes just before it
+"""
 IS_STUBBORN = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('up', flush=True); signal.pause()"
 CRASHES = STOPS.replace("sys.exit(0)", "__import__('os').abort()")
 FAILS = "import sys; sys.exit(3)"
