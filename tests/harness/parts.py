@@ -71,7 +71,8 @@ def pytest_runtest_protocol(item: pytest.Item):
 def _refusing(start):
     def refuse(process, args, *more, **named):
         # Git only lists the repository's files, and Python itself asks `uname` for the processor.
-        if args[0] not in ("git", "uname"):
+        # Matplotlib lists the fonts at its first import on a machine.
+        if args[0] not in ("git", "uname", "fc-list"):
             pytest.fail(f"this test starts {args}: mark it, or its file, with `pytest.mark.processes`")
         start(process, args, *more, **named)
 
