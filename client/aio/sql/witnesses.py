@@ -13,6 +13,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from quorumlog.common.backoff import doubled
 from quorumlog.util.clock import monotonic
 from quorumlog.util.process import PROCESS
 
@@ -53,7 +54,7 @@ class Login:
 
     def pause(self) -> None:
         """Twice as long as after the previous failure."""
-        self.pause_seconds = min(2 * self.pause_seconds or FIRST_PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS)
+        self.pause_seconds = doubled(self.pause_seconds, _LONGEST_PAUSE_SECONDS) or FIRST_PAUSE_SECONDS
         self.paused_until = monotonic() + self.pause_seconds
 
 
