@@ -15,7 +15,9 @@ from hypothesis.internal.entropy import deterministic_PRNG
 
 # Helpers are imported as tests.*. Last, so that the top-level folders hide no installed package.
 sys.path.append(str(Path(__file__).parents[1]))
-pytest_plugins = [f"tests.harness.{name}" for name in ("costs", "fixtures", "parts", "relayed_logs", "socket_leaks")]
+pytest_plugins = [
+    f"tests.harness.{name}" for name in ("costs", "fixtures", "packages", "parts", "relayed_logs", "socket_leaks")
+]
 pytest.register_assert_rewrite("tests.simulation.helpers")
 
 # How long an example takes says how busy the machine is, not whether the code is right.
