@@ -1,4 +1,4 @@
-"""One node and one browser for all files here. Tests use names of their own, and leave no policy that matches others."""
+"""One node and one browser for all files here. Tests use names of their own, also in the patterns of policies."""
 
 import pytest
 
