@@ -5593,6 +5593,8 @@ class QueuePolicy(_message.Message):
     RATE_FIELD_NUMBER: _builtins.int
     MAX_RUNNING_FIELD_NUMBER: _builtins.int
     COALESCE_FIELD_NUMBER: _builtins.int
+    FAIR_BY_KEY_FIELD_NUMBER: _builtins.int
+    MAX_RUNNING_PER_KEY_FIELD_NUMBER: _builtins.int
     MAX_PRIORITY_FIELD_NUMBER: _builtins.int
     ORDERED_BY_KEY_FIELD_NUMBER: _builtins.int
     QUORUM_PRIORITIES_FIELD_NUMBER: _builtins.int
@@ -5624,6 +5626,10 @@ class QueuePolicy(_message.Message):
     """leases at one time; 0 pauses the queue"""
     coalesce: _builtins.bool
     """With ordered_by_key: an ack also settles its key's messages from before that delivery."""
+    fair_by_key: _builtins.bool
+    """keys take turns; the one with the fewest leases goes first"""
+    max_running_per_key: _builtins.int
+    """with fair_by_key: leases of one key at one time; 0: unlimited"""
     max_priority: _builtins.int
     """These cannot be altered:
     0: no priorities
@@ -5656,6 +5662,8 @@ class QueuePolicy(_message.Message):
         rate: _builtins.str = ...,
         max_running: _builtins.int | None = ...,
         coalesce: _builtins.bool = ...,
+        fair_by_key: _builtins.bool = ...,
+        max_running_per_key: _builtins.int = ...,
         max_priority: _builtins.int = ...,
         ordered_by_key: _builtins.bool = ...,
         quorum_priorities: _builtins.bool = ...,
@@ -5664,7 +5672,7 @@ class QueuePolicy(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_backoff_max_ms", b"_backoff_max_ms", "_backoff_min_ms", b"_backoff_min_ms", "_dead_letters", b"_dead_letters", "_lease_ms", b"_lease_ms", "_max_attempts", b"_max_attempts", "_max_bytes", b"_max_bytes", "_max_length", b"_max_length", "_max_running", b"_max_running", "_ttl_ms", b"_ttl_ms", "backoff_max_ms", b"backoff_max_ms", "backoff_min_ms", b"backoff_min_ms", "dead_letters", b"dead_letters", "lease_ms", b"lease_ms", "max_attempts", b"max_attempts", "max_bytes", b"max_bytes", "max_length", b"max_length", "max_running", b"max_running", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backoff_max_ms", b"_backoff_max_ms", "_backoff_min_ms", b"_backoff_min_ms", "_dead_letters", b"_dead_letters", "_lease_ms", b"_lease_ms", "_max_attempts", b"_max_attempts", "_max_bytes", b"_max_bytes", "_max_length", b"_max_length", "_max_running", b"_max_running", "_ttl_ms", b"_ttl_ms", "backoff_max_ms", b"backoff_max_ms", "backoff_min_ms", b"backoff_min_ms", "coalesce", b"coalesce", "dead_letters", b"dead_letters", "drop_head", b"drop_head", "follows_retention", b"follows_retention", "lease_ms", b"lease_ms", "max_attempts", b"max_attempts", "max_bytes", b"max_bytes", "max_length", b"max_length", "max_priority", b"max_priority", "max_running", b"max_running", "ordered_by_key", b"ordered_by_key", "quorum_priorities", b"quorum_priorities", "rate", b"rate", "remember_ms", b"remember_ms", "tags", b"tags", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backoff_max_ms", b"_backoff_max_ms", "_backoff_min_ms", b"_backoff_min_ms", "_dead_letters", b"_dead_letters", "_lease_ms", b"_lease_ms", "_max_attempts", b"_max_attempts", "_max_bytes", b"_max_bytes", "_max_length", b"_max_length", "_max_running", b"_max_running", "_ttl_ms", b"_ttl_ms", "backoff_max_ms", b"backoff_max_ms", "backoff_min_ms", b"backoff_min_ms", "coalesce", b"coalesce", "dead_letters", b"dead_letters", "drop_head", b"drop_head", "fair_by_key", b"fair_by_key", "follows_retention", b"follows_retention", "lease_ms", b"lease_ms", "max_attempts", b"max_attempts", "max_bytes", b"max_bytes", "max_length", b"max_length", "max_priority", b"max_priority", "max_running", b"max_running", "max_running_per_key", b"max_running_per_key", "ordered_by_key", b"ordered_by_key", "quorum_priorities", b"quorum_priorities", "rate", b"rate", "remember_ms", b"remember_ms", "tags", b"tags", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__backoff_max_ms: _TypeAlias = _typing.Literal["backoff_max_ms"]  # noqa: Y015
     _WhichOneofArgType__backoff_max_ms: _TypeAlias = _typing.Literal["_backoff_max_ms", b"_backoff_max_ms"]  # noqa: Y015
@@ -6242,6 +6250,21 @@ class Settlement(_message.Message):
     POSTPONE: Settlement.Action.ValueType  # 6
     """RELEASE, but deliver it only after `delay_ms`"""
 
+    class _Pause:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _PauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Settlement._Pause.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        PAUSE_NONE: Settlement._Pause.ValueType  # 0
+        PAUSE_KEY: Settlement._Pause.ValueType  # 1
+        PAUSE_QUEUE: Settlement._Pause.ValueType  # 2
+
+    class Pause(_Pause, metaclass=_PauseEnumTypeWrapper): ...
+    PAUSE_NONE: Settlement.Pause.ValueType  # 0
+    PAUSE_KEY: Settlement.Pause.ValueType  # 1
+    PAUSE_QUEUE: Settlement.Pause.ValueType  # 2
+
     LEASE_FIELD_NUMBER: _builtins.int
     ACTION_FIELD_NUMBER: _builtins.int
     DELAY_MS_FIELD_NUMBER: _builtins.int
@@ -6252,6 +6275,7 @@ class Settlement(_message.Message):
     STRICT_FIELD_NUMBER: _builtins.int
     PROGRESS_FIELD_NUMBER: _builtins.int
     TO_BACK_FIELD_NUMBER: _builtins.int
+    PAUSE_FIELD_NUMBER: _builtins.int
     action: Global___Settlement.Action.ValueType
     delay_ms: _builtins.int
     """NACK: instead of the backoff. POSTPONE: the wait"""
@@ -6269,6 +6293,8 @@ class Settlement(_message.Message):
     """RENEW: for FindJobs and the next attempt"""
     to_back: _builtins.bool
     """NACK: an AMQP quorum queue without a delivery limit puts it last"""
+    pause: Global___Settlement.Pause.ValueType
+    """POSTPONE: what else waits until `delay_ms` has passed"""
     @_builtins.property
     def lease(self) -> Global___Lease: ...
     def __init__(
@@ -6284,10 +6310,11 @@ class Settlement(_message.Message):
         strict: _builtins.bool = ...,
         progress: _builtins.bytes | None = ...,
         to_back: _builtins.bool = ...,
+        pause: Global___Settlement.Pause.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms", "_progress", b"_progress", "delay_ms", b"delay_ms", "lease", b"lease", "progress", b"progress"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms", "_progress", b"_progress", "action", b"action", "delay_ms", b"delay_ms", "interrupted", b"interrupted", "lease", b"lease", "lease_ms", b"lease_ms", "progress", b"progress", "reason", b"reason", "strict", b"strict", "to_back", b"to_back", "unseen", b"unseen"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms", "_progress", b"_progress", "action", b"action", "delay_ms", b"delay_ms", "interrupted", b"interrupted", "lease", b"lease", "lease_ms", b"lease_ms", "pause", b"pause", "progress", b"progress", "reason", b"reason", "strict", b"strict", "to_back", b"to_back", "unseen", b"unseen"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__delay_ms: _TypeAlias = _typing.Literal["delay_ms"]  # noqa: Y015
     _WhichOneofArgType__delay_ms: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms"]  # noqa: Y015

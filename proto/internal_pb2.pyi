@@ -3990,11 +3990,32 @@ class KeptMessages(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class RemovedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.bytes
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     QUEUE_ID_FIELD_NUMBER: _builtins.int
     SCANNED_FIELD_NUMBER: _builtins.int
     CURSORS_FIELD_NUMBER: _builtins.int
     OPEN_DELTAS_FIELD_NUMBER: _builtins.int
     TAGS_VERSION_FIELD_NUMBER: _builtins.int
+    REMOVED_FIELD_NUMBER: _builtins.int
     queue_id: _builtins.int
     scanned: _builtins.int
     """all records from here on"""
@@ -4008,6 +4029,10 @@ class KeptMessages(_message.Message):
     def open_deltas(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """single offsets, each as the distance from the previous one"""
 
+    @_builtins.property
+    def removed(self) -> _containers.ScalarMap[_builtins.int, _builtins.bytes]:
+        """left out, although they are ahead of their cursor; as in QueueUpdate"""
+
     def __init__(
         self,
         *,
@@ -4016,10 +4041,11 @@ class KeptMessages(_message.Message):
         cursors: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
         open_deltas: _abc.Iterable[_builtins.int] | None = ...,
         tags_version: _builtins.int = ...,
+        removed: _abc.Mapping[_builtins.int, _builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursors", b"cursors", "open_deltas", b"open_deltas", "queue_id", b"queue_id", "scanned", b"scanned", "tags_version", b"tags_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursors", b"cursors", "open_deltas", b"open_deltas", "queue_id", b"queue_id", "removed", b"removed", "scanned", b"scanned", "tags_version", b"tags_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -119,7 +119,7 @@ BACKOFF: Final = Kind(
 )
 COUNT: Final = Kind("N", partial(parse_whole, least=0), _store_count)
 POSITIVE: Final = Kind("N", partial(parse_whole, least=1), require_positive)
-ATTEMPTS: Final = replace(POSITIVE, load=lambda count: count or None, stored_none=0)
+LIMIT: Final = replace(POSITIVE, load=lambda count: count or None, stored_none=0)
 SIZE: Final = Kind("SIZE", parse_size, lambda name, size: require_positive(name, size_bytes(name, size), 1 << 62))
 RATE: Final = Kind("N/s|N/m|N/h", str, _store_rate, lambda rate: rate or None, stored_none="")
 QUEUE: Final = Kind("QUEUE", _parse_queue, _store_queue, lambda name: name or None, stored_none="")
@@ -131,4 +131,12 @@ OVERFLOW: Final = Kind(
     lambda name, overflow: require_one_of(name, overflow, _OVERFLOWS) == "drop-head",
     lambda drops_head: "drop-head" if drops_head else "reject",
     choices=_OVERFLOWS,
+)
+BY_KEY: Final = Kind(
+    "",
+    str,
+    lambda name, by: bool(require_one_of(name, by, ("key",))),
+    lambda is_by_key: "key" if is_by_key else None,
+    stored_none=False,
+    choices=("none", "key"),
 )

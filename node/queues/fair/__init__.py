@@ -1,0 +1,1 @@
+"""Fair queues: the keys of a queue take turns."""
