@@ -9,20 +9,20 @@ can be delivered once that is committed. One commit opens the likely next messag
 
 from array import array
 from bisect import bisect_left
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Iterable
 from heapq import heapify, heappop, heappush
 from typing import Final
 
 from quorumlog.node.queues.backlog import Backlogs
 from quorumlog.node.queues.capacity import NodeUsage
+from quorumlog.node.queues.fair.running import NO_KEY, RunningKeys, key_of
 from quorumlog.node.queues.keys import hash_of_key
 from quorumlog.node.queues.log import QueueLog, Row
 from quorumlog.node.queues.priorities.backlog import PriorityBacklog
 from quorumlog.node.queues.priorities.kept import ROW_OVERHEAD_BYTES, KeptRecords
-from quorumlog.node.queues.replicated.message import Pause, QueueMessage, Status
+from quorumlog.node.queues.replicated.message import QueueMessage, Status
 from quorumlog.node.queues.table import MessageTable
-from quorumlog.node.queues.throttle import UNLIMITED
 from quorumlog.node.util.lazy_heap import STALE_MIN
 
 LANE_BYTES: Final = 512
@@ -34,8 +34,6 @@ AHEAD_MAX: Final = 2048
 AHEAD_LANES_MAX: Final = 256
 KEPT_MAX: Final = 128
 """The most records of a lane that one read keeps."""
-NO_KEY: Final = 0
-"""Messages without a key share a lane, which has no limit."""
 _NONE: Final = -1
 
 type _Entry = tuple[int, int, int, int]
@@ -75,7 +73,7 @@ class Turns:
     """The turns of one queue's keys on one partition."""
 
     def __init__(self, table: MessageTable, backlogs: Backlogs, log: QueueLog, usage: NodeUsage) -> None:
-        self.running_max = UNLIMITED
+        self.running = RunningKeys()
         self._table = table
         self._backlogs = backlogs
         self._log = log
@@ -83,10 +81,6 @@ class Turns:
         self._kept = KeptRecords(usage.kept)
         self._passes = log.passes
         self._lines: dict[int, _Line] = {}
-        self._running: dict[int, int] = {}
-        self._pauses = Counter[int]()
-        self._changed: set[int] = set()
-        """The keys whose lanes must be placed again."""
         self._indexed = 0
         """The lanes list all waiting messages below this offset."""
         self.size_bytes = 0
@@ -98,10 +92,6 @@ class Turns:
         self._kept.clear()
         self._usage.lane_bytes -= self._reported_bytes
         self._reported_bytes = 0
-
-    def set_limit(self, running_max: int) -> None:
-        self.running_max = running_max
-        self._changed.update(self._running)
 
     @property
     def is_full(self) -> bool:
@@ -150,7 +140,7 @@ class Turns:
                 lane = self._lane(priority, hash_of_key(name[1]) if name[1] else NO_KEY)
                 listed = lanes[name] = lane.offsets
                 if lane.entry is None:
-                    self._changed.add(lane.key)
+                    self.running.changed.add(lane.key)
             listed.append(offset)
             added += 1
         self.size_bytes += OFFSET_BYTES * added
@@ -165,15 +155,9 @@ class Turns:
 
     def on_moved(self, message: QueueMessage, source: Status, target: Status) -> None:
         """An open message changes its status."""
-        key = message.key_hash or message.fair_hash
-        if source is Status.LEASED:
-            self.on_ended((message,))
-        elif source is Status.DELAYED and message.pause is Pause.KEY:
-            self._pauses[key] -= 1
-            if not self._pauses[key]:
-                del self._pauses[key]
+        key = key_of(message)
+        self.running.on_moved(key, message, source, target)
         if target is Status.LEASED:
-            self._running[key] = self._running.get(key, 0) + 1
             line = self._lines.get(message.priority)
             if source is not Status.LEASED and line is not None and (lane := line.lanes.get(key)) is not None:
                 line.round = max(line.round, lane.turn // 2)
@@ -183,39 +167,27 @@ class Turns:
             if lane.ready is None:
                 lane.ready = []
             heappush(lane.ready, message.offset)
-        elif target is Status.DELAYED and message.pause is Pause.KEY:
-            self._pauses[key] += 1
         if source is Status.READY and target is not Status.READY:
             self._kept.drop(message.priority, (message.offset,))
-        self._changed.add(key)
 
     def on_ended(self, leased: Iterable[QueueMessage]) -> None:
-        running = self._running
-        for message in leased:
-            key = message.key_hash or message.fair_hash
-            if count := running.pop(key) - 1:
-                running[key] = count
-            self._changed.add(key)
+        self.running.on_ended(leased)
 
     def has_lane(self, key: int) -> bool:
         return any(key in line.lanes for line in self._lines.values())
 
     def on_key_free(self, key: int) -> None:
-        self._changed.add(key)
-
-    def allows(self, key: int) -> bool:
-        """Whether a key may have another lease."""
-        return (key == NO_KEY or self._running.get(key, 0) < self.running_max) and key not in self._pauses
+        self.running.changed.add(key)
 
     def _is_busy(self, key: int) -> bool:
         return self._backlogs.ordered and self._table.is_busy(key)
 
     def _place_changed(self) -> None:
         for line in self._lines.values():
-            for key in self._changed:
+            for key in self.running.changed:
                 if (lane := line.lanes.get(key)) is not None:
                     self._place(line, lane)
-        self._changed.clear()
+        self.running.changed.clear()
 
     def _place(self, line: _Line, lane: _Lane) -> None:
         key = lane.key
@@ -225,10 +197,10 @@ class Turns:
                 self.size_bytes -= LANE_BYTES + OFFSET_BYTES * len(lane.offsets)
             elif self._is_busy(key):
                 offset = _NONE
-                self._table.key_awaited |= self._table.unproposed_releases > 0 and key not in self._running
-        if offset == _NONE or not self.allows(key):
+                self._table.key_awaited |= self._table.unproposed_releases > 0 and key not in self.running.counts
+        if offset == _NONE or not self.running.allows(key):
             lane.entry = None
-        elif (entry := (self._running.get(key, 0), lane.turn, offset, key)) != lane.entry:
+        elif (entry := (self.running.counts.get(key, 0), lane.turn, offset, key)) != lane.entry:
             lane.entry = entry
             heappush(line.heap, entry)
             if len(line.heap) > 2 * len(line.lanes) + STALE_MIN:
@@ -271,7 +243,7 @@ class Turns:
 
         About `wanted` messages may follow soon, and the table has `room` for so many more.
         """
-        if self._changed:
+        if self.running.changed:
             self._place_changed()
         if (line := self._lines.get(backlog.priority)) is None:
             return None
@@ -285,7 +257,7 @@ class Turns:
                 continue
             if room <= 0:
                 message = self._table.first_returned(backlog)
-                return message if message and self.allows(message.key_hash or message.fair_hash) else None
+                return message if message and self.running.allows(key_of(message)) else None
             if (head := self._backlogs.head(backlog)) is not None and head.offset == offset:
                 return head
             if not line.planned:
