@@ -138,12 +138,12 @@ class Arguments:
             raise invalid(f"{name} must be one of {', '.join(choices)}, not {value!r:.40}")
         return value
 
-    def position(self, name: str) -> Position:
+    def position(self, name: str, now: float | None = None) -> Position:
         """Return a position, written as on the command line."""
         text = str(self.given.get(name, "")).strip()
         try:
             # In a query, the + of a time zone arrives as a space.
-            return parse_position(re.sub(r"(:\d\d(?:\.\d+)?) (?=\d\d:?\d\d$)", r"\1+", text))
+            return parse_position(re.sub(r"(:\d\d(?:\.\d+)?) (?=\d\d:?\d\d$)", r"\1+", text), now)
         except ValueError as error:
             raise invalid(f"{name}: {error}") from None
 

@@ -56,8 +56,6 @@ async def records_response(search: Callable[[Arguments], Awaitable[Json]], argum
     arguments = arguments.changed(limit=_PAGE_RECORDS)
     if arguments.text("from", "") == "newest":
         arguments = arguments.changed(**{"from": "start"})
-    elif arguments.text("from", "").startswith("@"):  # or a time such as @-1h would move with each page
-        arguments = arguments.changed(**{"from": f"@{arguments.position('from').time}"})
     first = await search(arguments)  # before the response begins, so that a refusal has its status
 
     async def pages() -> AsyncIterator[bytes]:

@@ -62,7 +62,7 @@ API: Final = (
     Endpoint("GET", "/api/topics/{name}", topic_settings.describe),
     Endpoint("PATCH", "/api/topics/{name}", topic_settings.alter, topic_settings.PARAMETERS),
     Endpoint("DELETE", "/api/topics/{name}", topics.delete, _GUARD),
-    Endpoint("GET", "/api/topics/{name}/records", messages.fetch, f"from before partition {_SEARCH}"),
+    Endpoint("GET", "/api/topics/{name}/records", messages.fetch, f"from until before partition {_SEARCH}"),
     Endpoint("GET", "/api/topics/{name}/latest", messages.latest, f"partition truncate {_FILTER}"),
     Endpoint("POST", "/api/topics/{name}/records", messages.produce, f"id {messages.RECORD_FIELDS}"),
     Endpoint("GET", "/api/topics/{name}/partitions", cluster.partitions, _PAGED),

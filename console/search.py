@@ -26,14 +26,19 @@ class Search:
     """Keeps the first `limit` matches between `starts` and `ends`, which are by partition.
 
     The caller reads the `pending` partitions from their `positions`, and again after each `next_round`.
-    A record with a timestamp below `since` is no match.
+    With `times_ms`, a record with another timestamp is no match.
     """
 
     def __init__(
-        self, starts: Mapping[int, int], ends: Mapping[int, int], wanted: Filter, limit: int, since: float = -math.inf
+        self,
+        starts: Mapping[int, int],
+        ends: Mapping[int, int],
+        wanted: Filter,
+        limit: int,
+        times_ms: range | None = None,
     ) -> None:
         self.ends = dict(ends)
-        self._since = since
+        self._times_ms = times_ms
         self._wanted = wanted
         self._limit = limit
         self.positions = dict(starts)
@@ -64,8 +69,12 @@ class Search:
                 self._scanned_bytes += size_of(record)
                 self._take(record)
 
+    def _is_match(self, record: Record) -> bool:
+        is_in_period = self._times_ms is None or round(record.timestamp * 1000) in self._times_ms
+        return is_in_period and self._wanted.matches(record)
+
     def _take(self, record: Record) -> None:
-        if record.timestamp >= self._since and self._wanted.matches(record):
+        if self._is_match(record):
             self._matches[record.partition].append(record)
             bisect.insort(self._earliest, record.timestamp)
             del self._earliest[self._limit :]
@@ -114,10 +123,11 @@ class NewestSearch(Search):
         ends: Mapping[int, int],
         wanted: Filter,
         limit: int,
+        times_ms: range | None = None,
         window: int = FIRST_WINDOW,
         local_starts: Mapping[int, int] | None = None,
     ) -> None:
-        super().__init__(starts, ends, wanted, limit)
+        super().__init__(starts, ends, wanted, limit, times_ms)
         self._starts = starts
         self._local_starts = local_starts or {}
         self._window_starts = dict(ends)
@@ -130,7 +140,7 @@ class NewestSearch(Search):
     @override
     def _take(self, record: Record) -> None:
         self._oldest[record.partition] = min(self._oldest[record.partition], record.timestamp)
-        if self._wanted.matches(record):
+        if self._is_match(record):
             self._matches[record.partition].append(record)
 
     @override

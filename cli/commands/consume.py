@@ -27,7 +27,7 @@ from quorumlog.errors import Retriable
 from quorumlog.records import Record, TopicPartition
 from quorumlog.schemas.reading import Reader
 from quorumlog.sync import Client, Consumer
-from quorumlog.tools.notation.positions import Position
+from quorumlog.tools.notation.positions import Position, lookup_for, stop_for
 from quorumlog.tools.notation.text import counted
 from quorumlog.tools.operations.archived import first_offsets, offsets_with_archive
 from quorumlog.util.signals import exiting_on_sigterm
@@ -251,10 +251,9 @@ def _source(client: Client, arguments: argparse.Namespace, reader: Reader, stack
     begin: Position = Position(offset=-arguments.last) if near_end else arguments.offset
     ends = arguments.last or arguments.parquet or arguments.time_order
     until: Position = arguments.until or Position(word="latest" if ends else None)
-    stop = until.offset if until.offset is not None else until.word or until.time
     consumer: Callable[..., Consumer] = partial(
         client.consumer,
-        stop=stop,
+        stop=stop_for(until),
         isolation=arguments.isolation,
         reset="earliest" if arguments.skip_gaps else "raise",
         archive=None if arguments.archive is None else str(arguments.archive),
@@ -263,7 +262,7 @@ def _source(client: Client, arguments: argparse.Namespace, reader: Reader, stack
     if begin.offset is not None:
         partitions = {topic: _start_offsets(client, topic, arguments, begin.offset) for topic in topics}
     else:
-        consumer = partial(consumer, start=begin.word or (begin.time if begin.time is not None else "earliest"))
+        consumer = partial(consumer, start=lookup_for(begin))
         if not arguments.partition and not arguments.time_order:
             # A Parquet file is unreadable until it is closed, so nothing may be committed before that.
             whole = consumer(*topics, group=arguments.group, commit="manual" if arguments.parquet else "after")

@@ -4,24 +4,27 @@ import asyncio
 from collections.abc import Iterable
 from typing import Final, override
 
+from quorumlog.aio.client.arguments import bounds_of
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.consumer import Consumer
 from quorumlog.aio.consuming.subscription import ConsumerSettings
 from quorumlog.aio.offsets import list_offsets
 from quorumlog.console.accounts import TIMEOUT, Account
-from quorumlog.console.arguments import OFFSET_MAX, PAGE_ROWS, Arguments, Json, whole_number
-from quorumlog.console.errors import invalid
+from quorumlog.console.arguments import PAGE_ROWS, Arguments, Json
+from quorumlog.console.errors import HttpError, invalid
+from quorumlog.console.handlers.cursors import SearchCursor, offsets_text, parse_offsets
 from quorumlog.console.handlers.topics import archived
 from quorumlog.console.search import BYTES_MAX, FIRST_WINDOW, SECONDS_MAX, NewestSearch, Search
 from quorumlog.console.viewing import View
 from quorumlog.core.consumer.fetch_requests import FetchSettings
-from quorumlog.core.consumer.positions import Where, to_start
+from quorumlog.core.consumer.positions import Where, period_ms, to_start
+from quorumlog.core.metadata import Topic
 from quorumlog.core.producer.headers import ExactHeaders
 from quorumlog.errors import Outcome, QuorumlogError, Throttled, TimedOut
 from quorumlog.records import Offset, RecordMetadata, TopicPartition
-from quorumlog.tools.notation.positions import Position, lookup_for
+from quorumlog.tools.notation.positions import Position, lookup_for, stop_for
 from quorumlog.tools.notation.records import InputRecord, exported_record
-from quorumlog.util.durations import timestamp_ms
+from quorumlog.util.clock import wall_ms
 
 RECORD_FIELDS: Final = "value value_base64 key key_base64 headers partition timestamp_ms"
 LIMIT_MAX: Final = 1000
@@ -47,41 +50,65 @@ class _Reader(Consumer[bytes]):
 async def fetch(account: Account, arguments: Arguments, name: str) -> Json:
     """Return matching records, and a cursor that continues after them."""
     newest = arguments.text("from", "") == "newest"
-    start = arguments.position("from") if arguments.has("from") and not newest else Position("earliest")
-    if (before := _parse_cursor(arguments.text("before", ""))) and not newest:
+    if (before := parse_offsets(arguments.text("before", ""))) and not newest:
         raise invalid("before needs from=newest")
     limit = arguments.number("limit", 1, LIMIT_MAX) or PAGE_ROWS
+    cursor = SearchCursor.parse(arguments.text("cursor", ""))
+    began_ms = cursor.began_ms or wall_ms()
+    start, until = _positions(arguments, began_ms / 1000)
     view = View(account, arguments)
-    starts, ends = await _ranges(account, arguments, name, start)
-    if last := _parse_cursor(arguments.text("cursor", "").partition(";")[2]):
-        ends = {partition: min(end, last.get(partition, 0)) for partition, end in ends.items()}
-    if before:
-        ends = {partition: min(end, before.get(partition, 0)) for partition, end in ends.items()}
+    topic = await account.cluster.topic(name, TIMEOUT)
+    is_recreated = cursor.topic_id not in ("", topic.topic_id.hex())
+    if is_recreated:
+        if cursor.ends:
+            raise HttpError(409, "TOPIC_RECREATED", f"topic {name} was deleted and created again", "search again")
+        cursor = SearchCursor.parse("")
+        start = Position("earliest") if start.time is None else start  # all of its records are new
+    starts, ends = await _ranges(account, arguments, topic, start, cursor)
+    for most in filter(None, (cursor.ends, before)):
+        ends = {partition: min(end, most.get(partition, 0)) for partition, end in ends.items()}
+    bounds = bounds_of(lookup_for(start), stop_for(until) if until else "latest", group=None)
+    if bounds.stop_offset is not None:
+        ends = {partition: min(end, bounds.stop_offset) for partition, end in ends.items()}
+    times_ms = None if bounds.before_ms is None else period_ms(bounds.start, bounds.before_ms)
     if newest:
         # A first window of one record always fits the bounds, so each page gets further back.
         window = 1 if before else FIRST_WINDOW
-        local_starts = {} if arguments.has("cursor") else await _local_starts(account, name, starts)
-        search: Search = NewestSearch(starts, ends, view.filter, limit, window, local_starts)
-    elif start.time is not None and arguments.has("download"):  # it ends, so it is of a period, as in `consume`
-        search = Search(starts, ends, view.filter, limit, since=timestamp_ms("from", start.time) / 1000)
+        local_starts = {} if cursor.offsets else await _local_starts(account, topic, starts)
+        search: Search = NewestSearch(starts, ends, view.filter, limit, times_ms, window, local_starts)
     else:
-        search = Search(starts, ends, view.filter, limit)
+        search = Search(starts, ends, view.filter, limit, times_ms)
     if search.pending:
         async with account.searching, searches:
             await _scan(account, name, search, view)
-    records, cursor = search.result(RESPONSE_BYTES if view.truncate is None else BYTES_MAX)
+    records, offsets = search.result(RESPONSE_BYTES if view.truncate is None else BYTES_MAX)
+    keeps_ends = arguments.has("download") or until == Position("latest")
     return {
         "records": [view.record_json(record) for record in records],
-        # A download's cursor keeps the ends, so that it finishes while the topic grows.
-        "cursor": _cursor_text(cursor) + (f";{_cursor_text(ends)}" if arguments.has("download") else ""),
-        "older": _cursor_text(search.older(records)) if isinstance(search, NewestSearch) else "",
-        "more": any(offset < ends[partition] for partition, offset in cursor.items()),
+        "cursor": SearchCursor(offsets, topic.topic_id.hex(), began_ms, ends if keeps_ends else {}).to_text(),
+        "topic_id": topic.topic_id.hex(),
+        "older": offsets_text(search.older(records)) if isinstance(search, NewestSearch) else "",
+        "more": any(offset < ends[partition] for partition, offset in offsets.items()),
         "scanned": search.scanned,
         "skipped": search.unread if newest else 0,
         "bound_reached": bool(search.pending),
-        **({} if arguments.has("cursor") or before else await archived(account, name)),
+        **({} if cursor.offsets or before else await archived(account, name)),
         **view.unreadable_json(),
     }
+
+
+def _positions(arguments: Arguments, now: float) -> tuple[Position, Position | None]:
+    """Return `from` and `until`, which mean what `--offset` and `--until` of `quorumlog consume` do."""
+    is_whole = arguments.text("from", "") in ("", "newest")
+    start = Position("earliest") if is_whole else arguments.position("from", now)
+    if not arguments.has("until"):
+        return start, None
+    until = arguments.position("until", now)
+    is_earlier_time = start.time is not None and until.time is not None and until.time <= start.time
+    is_earlier_offset = start.offset is not None and until.offset is not None and until.offset <= start.offset
+    if is_earlier_time or is_earlier_offset or until.word == "earliest":
+        raise invalid("until must be after the search's start", "the search ends just before it")
+    return start, until
 
 
 async def latest(account: Account, arguments: Arguments, name: str) -> Json:
@@ -96,25 +123,11 @@ async def latest(account: Account, arguments: Arguments, name: str) -> Json:
     return {"records": [view.record_json(record) for record in records if view.filter.matches(record)]}
 
 
-def _cursor_text(offsets: dict[int, int]) -> str:
-    return ",".join(f"{partition}:{offset}" for partition, offset in offsets.items())
-
-
-def _parse_cursor(text: str) -> dict[int, int]:
-    cursor = {}
-    for entry in filter(None, text.split(",")):
-        number, _, offset = entry.partition(":")
-        cursor[whole_number("a cursor's partition", number)] = whole_number("a cursor's offset", offset, 0, OFFSET_MAX)
-    return cursor
-
-
 async def _ranges(
-    account: Account, arguments: Arguments, name: str, start: Position
+    account: Account, arguments: Arguments, topic: Topic, start: Position, cursor: SearchCursor
 ) -> tuple[dict[int, int], dict[int, int]]:
-    """Return where to start and to stop in each partition."""
-    cursor = _parse_cursor(arguments.text("cursor", "").partition(";")[0])
+    """Return where to start, and where each partition ends."""
     deadline = Deadline(TIMEOUT)
-    topic = await account.cluster.topic(name, TIMEOUT)
     only = arguments.number("partition", 0, len(topic.leaders) - 1)
 
     async def offsets(at: Where) -> dict[int, int]:
@@ -123,15 +136,14 @@ async def _ranges(
         found = await list_offsets(account.cluster, topic, partitions, to_start("from", at), deadline, or_estimate=True)
         return {partition: one.offset for partition, one in found.items()}
 
-    if cursor:  # the reader skips what was deleted since
+    if cursor.offsets:  # the reader skips what was deleted since
         ends = await offsets("latest")
-        return {number: cursor.get(number, 0) for number in ends}, ends
+        return {number: cursor.offsets.get(number, 0) for number in ends}, ends
     firsts, ends = await asyncio.gather(offsets(lookup_for(start)), offsets("latest"))
     return {number: max(first, start.offset or 0) for number, first in firsts.items()}, ends
 
 
-async def _local_starts(account: Account, name: str, partitions: Iterable[int]) -> dict[int, int]:
-    topic = await account.cluster.topic(name, TIMEOUT)
+async def _local_starts(account: Account, topic: Topic, partitions: Iterable[int]) -> dict[int, int]:
     found = await list_offsets(account.cluster, topic, partitions, "earliest", Deadline(TIMEOUT), local_only=True)
     return {partition: one.offset for partition, one in found.items()}
 

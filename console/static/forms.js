@@ -21,7 +21,7 @@ const fill = (text, fields) => text.replace(/\{(\w+)\}/g, (whole, name) => field
 
 /** Enables the input that belongs to the chosen kind of position. */
 export function showPosition(select) {
-  for (const kind of ["offset", "time"]) select.form.elements[kind].disabled = select.value !== kind;
+  for (const kind of ["offset", "time"]) select.form.elements[select.dataset.position + kind].disabled = select.value !== kind;
 }
 
 function parsePair(line) {
@@ -79,7 +79,12 @@ export async function openDialog(opener) {
 const isChanged = (input) => Boolean(input.name) && input.value !== (input.shown ?? input.defaultValue);
 
 export function fieldsOf(form, submitter) {
-  const { offset, time, repeated, ...given } = Object.fromEntries(new FormData(form, submitter));
+  const { repeated, ...given } = Object.fromEntries(new FormData(form, submitter));
+  for (const { name, value: kind, dataset } of form.querySelectorAll("[data-position]")) {
+    const typedIn = given[dataset.position + kind];
+    delete given[dataset.position + kind];
+    if (typedIn) given[name] = kind === "time" ? `@${new Date(typedIn).toISOString()}` : typedIn;
+  }
   if (repeated !== undefined && repeated !== given.password) throw new Error("The two passwords differ.");
   const fields = JSON.parse(form.dataset.body ?? "{}");
   const { expected } = form.dataset;
@@ -94,7 +99,6 @@ export function fieldsOf(form, submitter) {
     else if (name === "headers") fields.headers = parsePairs(value);
     else if (value || expected || name === "value") fields[name] = value;
   }
-  if (offset || time) fields[$("[data-position]", form).name] = offset ?? `@${new Date(time).toISOString()}`;
   return fields;
 }
 

@@ -21,20 +21,23 @@ const holderOf = (record) => (record.queue ? `/api/queues/${encodeURIComponent(r
 const idOf = (record) => `${record.topic} ${placeOf(record)}`;
 const rowOf = (record) => row(record, { url: holderOf(record), queue }, whole);
 const placeOf = (record) => record.cursor ?? `${record.partition}:${record.offset}`;
+const fromScratch = () => ({ similarKeys: new Set(), cursor: "", older: new Map(), scanned: 0, skipped: 0, dropped: 0, unreadable: 0 });
 const shown = () => Array.from($("#rows").children, (one) => one.record);
 let search;
+/** Whether the shown records are of an earlier topic of the same name, whose offsets now hold other records. */
+const isRecreated = (topicId) => Boolean(topicId && search.topicId && topicId !== search.topicId);
 
 async function whole(record) {
   if (!record.truncated) return record;
   const from = record.handle ? `/api/topics/${encodeURIComponent(record.topic)}/delayed` : `${holderOf(record)}/records`;
-  const { records } = await get(from, { cursor: placeOf(record), limit: 1, ...(kind === "topic" && { partition: record.partition }) });
-  if (!records.length || placeOf(records[0]) !== placeOf(record)) throw new Error("This message is gone.");
+  const { records, topic_id } = await get(from, { cursor: placeOf(record), limit: 1, ...(kind === "topic" && { partition: record.partition }) });
+  if (!records.length || isRecreated(topic_id) || placeOf(records[0]) !== placeOf(record)) throw new Error("This message is gone.");
   return records[0];
 }
 
 function showProgress(isSearching = false) {
   const { length } = $("#rows").children;
-  const isFiltered = Object.keys(search.query).some((name) => name !== "from" && name !== "partition");
+  const isFiltered = Object.keys(search.query).some((name) => !["from", "until", "partition"].includes(name));
   $("#no-records").hidden = length > 0 || !search.isFinished;
   $("#download").hidden = !length;
   $("#stop").hidden = !isSearching;
@@ -58,7 +61,14 @@ function showGap(name, text) {
   notify($("#gaps"), Object.values(search.gaps).join("\n"));
 }
 
+function forgetEarlierTopic() {
+  $("#rows").replaceChildren();
+  Object.assign(search, fromScratch());
+  showGap("topic", "The topic was deleted and created again. These are the records of the new one.");
+}
+
 function show(result, older) {
+  search.topicId = result.topic_id;
   const rows = $("#rows");
   const onTop = search.query.from === "newest" && !older && search.cursor; // the first page follows a key's latest record
   const known = new Set(shown().map(idOf));
@@ -109,13 +119,19 @@ async function load(older = false) {
   if (own.busy) return;
   Object.assign(own, { busy: true, stopped: false });
   const isNewest = own.query.from === "newest";
-  const isTail = isNewest && !older && own.cursor;
+  let isTail = isNewest && !older && own.cursor;
   try {
     for (let wanted = PAGE_ROWS, goesOn = true; goesOn; older = isNewest) {
       const place = older ? { before: Array.from(own.older, (one) => one.join(":")).join() } : { cursor: own.cursor };
       const result = await get(own.url, { ...own.query, ...place, truncate: PREVIEW_BYTES });
       if (own !== search) return;
       notify($("#records > .notice"));
+      if (isRecreated(result.topic_id)) {
+        isTail = false;
+        if (older) restart(); // a page back has no cursor, so the node has used the offsets of the earlier topic
+        forgetEarlierTopic();
+        if (older) return;
+      }
       show(result, older);
       wanted -= result.records.length;
       if (!isTail) own.isFinished = isNewest ? !own.older.size : !result.more;
@@ -136,7 +152,7 @@ async function load(older = false) {
 async function showLatest() {
   const own = search;
   const { from, ...query } = own.query;
-  if (!query.key || from !== "newest" || !cleanup.includes("compact")) return;
+  if (!query.key || query.until || from !== "newest" || !cleanup.includes("compact")) return;
   const { records = [], message } = await get(`${base}/latest`, { ...query, truncate: PREVIEW_BYTES }).catch((error) => error);
   if (own !== search) return;
   if (message) showGap("latest", `The key's latest record could not be looked up: ${message}`);
@@ -150,7 +166,7 @@ function restart(cursor = "") {
   const query = (form.applied = fieldsOf(form));
   const everywhere = kind === "queue" && Object.keys(query).length && !query.error && !query.error_text && !cursor;
   hideGroups();
-  search = { query, url: everywhere ? `${base}/search` : url, gaps: {}, similarKeys: new Set(), cursor, older: new Map(), scanned: 0, skipped: 0, dropped: 0, unreadable: 0 };
+  search = { query, url: everywhere ? `${base}/search` : url, gaps: {}, ...fromScratch(), cursor };
   $("#download").href = located(`${search.url}?${new URLSearchParams({ ...query, download: "jsonl" })}`);
   $("#rows").replaceChildren();
   for (const id of ["#gaps", "#similar", "#no-records", "#more", "#older", "#stop", "#download"]) $(id).hidden = true;
@@ -204,7 +220,7 @@ export function showRecords() {
     form.elements.error.disabled = !query.get("error");
     form.elements.error_text.disabled = !query.get("error_text") && query.get("tab") !== "dead";
   }
-  if (kind === "topic") showPosition(form.elements.from);
+  form.querySelectorAll("[data-position]").forEach(showPosition);
   form.addEventListener("submit", (event) => {
     event.preventDefault();
     const fields = [["vhost", query.get("vhost")], ["tab", query.get("tab")], ...new FormData(form)];

@@ -31,15 +31,15 @@ class Position:
         return self.word == "earliest" or self.time is not None
 
 
-def parse_position(text: str) -> Position:
+def parse_position(text: str, now: float | None = None) -> Position:
     """Return the position that `start`, `end`, an offset or `@TIME` names; TIME is Unix time, ISO 8601, `now`, or
-    a time ago such as `-1h`. Raises ValueError."""
+    a time ago such as `-1h`. Those count from `now`, by default the present. Raises ValueError."""
     if text in ("start", "earliest", "beginning"):
         return Position(word="earliest")
     if text in ("end", "latest"):
         return Position(word="latest")
     if text.startswith("@"):
-        return Position(time=parse_time(text[1:]))
+        return Position(time=parse_time(text[1:], now))
     if text.isdecimal():
         return Position(offset=parse_whole(text, 0, 1 << 63))
     raise ValueError(f"{text!r} is not start, end, an offset or @TIME")
@@ -52,12 +52,13 @@ def parse_deletion_position(text: str) -> Position:
     return parse_position(text)
 
 
-def parse_time(text: str) -> float:
+def parse_time(text: str, now: float | None = None) -> float:
     """Return the Unix time that the TIME of a position names. Raises ValueError."""
+    now = wall_seconds() if now is None else now
     if text == "now":
-        return wall_seconds()
+        return now
     if text.startswith("-"):
-        return max(0.0, wall_seconds() - parse_positive_duration(text[1:]))
+        return max(0.0, now - parse_positive_duration(text[1:]))
     with contextlib.suppress(ValueError, OverflowError):
         if _DATE.fullmatch(text):
             return datetime.fromisoformat(text).timestamp()
@@ -67,6 +68,11 @@ def parse_time(text: str) -> float:
         f"'@{text}' is not a time: write @-1h, @2026-01-31, @2026-01-31T12:00:00Z, "
         "or Unix time in seconds (not milliseconds)"
     )
+
+
+def stop_for(until: Position) -> Where | int | None:
+    """Return a consumer's `stop` for a position."""
+    return until.offset if until.offset is not None else until.word or until.time
 
 
 def lookup_for(to: Position) -> Where:

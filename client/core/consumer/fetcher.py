@@ -19,6 +19,7 @@ from quorumlog.core.consumer.fetch_requests import (
     told_epoch,
     told_position,
 )
+from quorumlog.core.consumer.positions import period_ms
 from quorumlog.core.consumer.replica_selector import ReplicaSelector
 from quorumlog.core.consumer.turns import Turns
 from quorumlog.core.metadata import MetadataCache
@@ -37,7 +38,6 @@ SLOWNESS_MAX = 32
 IDLE_POLLS_MAX = 2
 WARNING_SECONDS = 30.0
 """The pause between two warnings that an archive cannot be read."""
-_EARLIEST_MS = -(2**63)
 
 _log = logging.getLogger("quorumlog")
 
@@ -112,8 +112,7 @@ class FetchCore:
         cursor.reader = self.settings.reader
         cursor.stop = (self.settings.stop_offsets or {}).get(tp.partition, self.settings.stop_offset)
         if self.settings.before_ms is not None:
-            first_ms = cursor.start if isinstance(cursor.start, int) else _EARLIEST_MS
-            cursor.times_ms = range(first_ms, self.settings.before_ms)
+            cursor.times_ms = period_ms(cursor.start, self.settings.before_ms)
         self._add(cursor)
         return cursor
 

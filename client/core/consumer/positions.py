@@ -11,6 +11,7 @@ from quorumlog.records import Offset, TopicPartition
 from quorumlog.util.durations import timestamp_ms
 
 PARTITION_MAX = (1 << 31) - 1
+_EARLIEST_MS = -(2**63)
 
 type Partitions = Mapping[str, Sequence[int] | Mapping[int, int | Offset]]
 """Maps each topic to a list of partitions, `{"orders": [0, 1]}`, or to their start offsets, `{"orders": {0: 42}}`."""
@@ -34,6 +35,11 @@ def to_start(option: str, given: Where, offsets: str = "") -> Start:
         hint = "write a time as a datetime or a float" + (f", and offsets as {offsets}" if offsets else "")
         raise InvalidRequest(f"{option}={given!r} is not a time", hint=hint)
     return timestamp_ms(option, given)
+
+
+def period_ms(start: Start, before_ms: int) -> range:
+    """Return the timestamps of the records that a read from `start` up to a time delivers."""
+    return range(start if isinstance(start, int) else _EARLIEST_MS, before_ms)
 
 
 def to_offset(name: str, given: int | Offset) -> Offset:
