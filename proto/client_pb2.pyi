@@ -7156,8 +7156,11 @@ class Selection(_message.Message):
 
     QUEUE_ID_FIELD_NUMBER: _builtins.int
     OFFSETS_FIELD_NUMBER: _builtins.int
+    SPARE_RETRYING_FIELD_NUMBER: _builtins.int
     queue_id: _builtins.int
     """if set, the queue that holds them must be this one"""
+    spare_retrying: _builtins.bool
+    """also skip those that wait for a retry"""
     @_builtins.property
     def offsets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """ascending; at most 500"""
@@ -7167,10 +7170,11 @@ class Selection(_message.Message):
         *,
         queue_id: _builtins.int = ...,
         offsets: _abc.Iterable[_builtins.int] | None = ...,
+        spare_retrying: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["offsets", b"offsets", "queue_id", b"queue_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["offsets", b"offsets", "queue_id", b"queue_id", "spare_retrying", b"spare_retrying"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -76,6 +76,7 @@ class Selection:
         request = copy(self._request)
         request.partition = partition
         request.selection.CopyFrom(pb.Selection(queue_id=self._queue.queue.queue_id, offsets=offsets))
+        request.selection.spare_retrying = self._spares_retrying
         return request
 
     async def _found(self) -> AsyncIterator[tuple[int, list[int]]]:

@@ -57,6 +57,7 @@ class SelectionStep:
         self._move = move
         self._refusal = refusal
         self._discard = request.discard
+        self._spares_retrying = request.selection.spare_retrying
         self._origin = None if request.single else pb.Header(name=DEAD_QUEUE, value=request.queue.encode())
         self._count = request.max_messages or BATCH_MESSAGES
         self._read: dict[QueueMessage, pb.Record] = {}
@@ -108,7 +109,7 @@ class SelectionStep:
             response.next_offset = offsets.popleft() + 1
         if self._discard:
             self._discard_stuck()
-        if not (chosen := dispatcher.table.waiting(list(self._read))):
+        if not (chosen := [one for one in dispatcher.table.waiting(list(self._read)) if not self._is_spared(one)]):
             self._finish()
             return
         self._call.repeat(None)
@@ -117,6 +118,11 @@ class SelectionStep:
             self._send(chosen)
         else:
             after_numbering(self._call, dispatcher.table, [one.offset for one in chosen], partial(self._send, chosen))
+
+    def _is_spared(self, message: QueueMessage) -> bool:
+        """It may have begun to retry since the client has selected it."""
+        opened = self._dispatcher.table.open.get(message.offset)
+        return self._spares_retrying and opened is not None and opened.status is Status.DELAYED
 
     def _send(self, chosen: list[QueueMessage]) -> None:
         table = self._dispatcher.table
