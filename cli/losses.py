@@ -29,7 +29,7 @@ def add_guard(parser: argparse.ArgumentParser) -> None:
 
 def add_confirm(parser: argparse.ArgumentParser) -> None:
     """Add `--confirm`."""
-    parser.add_argument("--confirm", metavar="CODE", help="destroy more than it names; a refusal or dry run gives CODE")
+    parser.add_argument("--confirm", metavar="CODE", help="destroy what a refusal or dry run has listed, and no more")
 
 
 def require_confirmed(arguments: argparse.Namespace, preview: Preview) -> None:
@@ -63,7 +63,8 @@ def losses_json(arguments: argparse.Namespace, preview: Preview | None) -> dict[
     """Return the keys that a dry run adds to a command's JSON."""
     if not arguments.dry_run:
         return {}
-    return {"dry_run": True} | (preview.to_json() if preview else {})
+    shown = preview.to_json() if preview else {}
+    return {"dry_run": True} | shown | ({"exactly": preview.code} if preview and preview.losses else {})
 
 
 def print_losses(arguments: argparse.Namespace, preview: Preview | None) -> None:
@@ -74,6 +75,8 @@ def print_losses(arguments: argparse.Namespace, preview: Preview | None) -> None
         print(printable(f"would destroy: {sentence(row)}"))
     if preview.confirmation is not None:
         print(f"that is more than the command names, so it needs {CONFIRM_OPTION.format(preview.confirmation)}")
+    elif preview.losses:
+        print(f"to destroy no more than that, add {CONFIRM_OPTION.format(preview.code)}")
 
 
 def report_losses(arguments: argparse.Namespace, preview: Preview | None, result: dict[str, Any], text: str) -> None:

@@ -49,6 +49,7 @@ _GUARD: Final = "dry_run confirm"
 _FILTER: Final = "key header text field"
 _SEARCH: Final = f"{_FILTER} cursor limit truncate download"
 _QUEUE: Final = "/api/queues/{name:text}"
+_PLACE: Final = "partition offset queue_id"
 _DECLARATION: Final = "vhost name type auto_delete arguments"
 _SESSIONS: Final = "user client_id prefix filter state offline_for"
 _ACL: Final = "principal operation resource_type name prefixed deny"
@@ -89,11 +90,9 @@ API: Final = (
     Endpoint("PATCH", _QUEUE, queues.alter, f"vhost expected {queues.SETTING_PARAMETERS} {_GUARD}"),
     Endpoint("DELETE", _QUEUE, queues.delete, f"vhost {_GUARD}"),
     Endpoint("POST", f"{_QUEUE}/redrive", queue_changes.redrive, f"{queue_changes.PARAMETERS} limit to"),
-    Endpoint("POST", f"{_QUEUE}/retry-dead-letter", queue_changes.retry_dead_letter, "vhost partition offset to"),
-    Endpoint(
-        "POST", f"{_QUEUE}/delete-dead-letter", queue_changes.delete_dead_letter, "vhost partition offset dry_run"
-    ),
-    Endpoint("POST", f"{_QUEUE}/purge", queue_changes.purge, f"{queue_changes.PARAMETERS} partition offset retrying"),
+    Endpoint("POST", f"{_QUEUE}/retry-dead-letter", queue_changes.retry_dead_letter, f"vhost {_PLACE} to"),
+    Endpoint("POST", f"{_QUEUE}/delete-dead-letter", queue_changes.delete_dead_letter, f"vhost {_PLACE} dry_run"),
+    Endpoint("POST", f"{_QUEUE}/purge", queue_changes.purge, f"{queue_changes.PARAMETERS} {_PLACE} retrying confirm"),
     Endpoint("GET", "/api/jobs/{queue}", jobs.describe, "id"),
     Endpoint("POST", "/api/jobs/{queue}/cancel", jobs.cancel, "id dry_run"),
     Endpoint("GET", "/api/topics/{name}/delayed", schedules.delayed, _SEARCH),
@@ -105,7 +104,7 @@ API: Final = (
     Endpoint("GET", "/api/schedules/{topic}/{name}", schedules.describe),
     Endpoint("PATCH", "/api/schedules/{topic}/{name}", schedules.alter, "cron zone value paused expected"),
     Endpoint("POST", "/api/schedules/{topic}/{name}/run", schedules.run),
-    Endpoint("DELETE", "/api/schedules/{topic}/{name}", schedules.delete, "dry_run"),
+    Endpoint("DELETE", "/api/schedules/{topic}/{name}", schedules.delete, _GUARD),
     Endpoint("GET", "/api/amqp", amqp.describe, f"vhost exchange {_LIST}"),
     Endpoint("POST", "/api/amqp/exchanges", amqp.declare_exchange, f"{_DECLARATION} durable internal"),
     Endpoint("DELETE", "/api/amqp/exchanges", amqp.delete_exchange, f"vhost name {_GUARD}"),
@@ -126,20 +125,20 @@ API: Final = (
     Endpoint("DELETE", "/api/connections/{connection}", connections.close, "reason"),
     Endpoint("GET", "/api/consumers", connections.consumers, f"queue vhost {_LIST}"),
     Endpoint("GET", "/api/mqtt/sessions", mqtt.sessions, f"{_SESSIONS} {_PAGED}"),
-    Endpoint("POST", "/api/mqtt/sessions/end", mqtt.end_sessions, f"{_SESSIONS} dry_run selection"),
+    Endpoint("POST", "/api/mqtt/sessions/end", mqtt.end_sessions, f"{_SESSIONS} {_GUARD} selection"),
     Endpoint("GET", "/api/mqtt/retained", mqtt.retained, f"filter user {_PAGED}"),
     Endpoint("POST", "/api/mqtt/retained/clear", mqtt.clear_retained, "filter user dry_run selection"),
     Endpoint("GET", "/api/users", access.users, _LIST),
     Endpoint("POST", "/api/users", access.create_user, "name password"),
     Endpoint("PATCH", "/api/users/{name:text}", access.set_password, "password keep_previous"),
-    Endpoint("DELETE", "/api/users/{name:text}", access.delete_user, "dry_run"),
+    Endpoint("DELETE", "/api/users/{name:text}", access.delete_user, _GUARD),
     Endpoint("GET", "/api/acls", access.acls, _LIST),
     Endpoint("POST", "/api/acls", access.add_acls, f"{_ACL} dry_run"),
     Endpoint("DELETE", "/api/acls", access.remove_acls, f"{_ACL} dry_run"),
     Endpoint("POST", "/api/acls/enable", access.enable, "admin dry_run"),
     Endpoint("GET", "/api/quotas", access.quotas, _PAGED),
     Endpoint("POST", "/api/quotas", access.set_quota, "user produce_bytes fetch_bytes requests expected"),
-    Endpoint("DELETE", "/api/quotas", access.delete_quota, "user dry_run"),
+    Endpoint("DELETE", "/api/quotas", access.delete_quota, f"user {_GUARD}"),
     Endpoint("POST", "/api/limits", access.set_limit, "scope team name maximum expected"),
 )
 

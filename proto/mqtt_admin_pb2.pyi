@@ -245,26 +245,34 @@ class RetainedSelector(_message.Message):
 
     FILTER_FIELD_NUMBER: _builtins.int
     USER_FIELD_NUMBER: _builtins.int
+    PAYLOAD_CRC_FIELD_NUMBER: _builtins.int
     filter: _builtins.str
     """as in SUBSCRIBE, so # leaves out the topics that begin with $"""
     user: _builtins.str
     """empty: messages without an owner"""
+    payload_crc: _builtins.int
+    """as it was listed, so that a message which has replaced that one stays"""
     def __init__(
         self,
         *,
         filter: _builtins.str | None = ...,
         user: _builtins.str | None = ...,
+        payload_crc: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_filter", b"_filter", "_user", b"_user", "filter", b"filter", "user", b"user"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_filter", b"_filter", "_payload_crc", b"_payload_crc", "_user", b"_user", "filter", b"filter", "payload_crc", b"payload_crc", "user", b"user"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_filter", b"_filter", "_user", b"_user", "filter", b"filter", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_filter", b"_filter", "_payload_crc", b"_payload_crc", "_user", b"_user", "filter", b"filter", "payload_crc", b"payload_crc", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__filter: _TypeAlias = _typing.Literal["filter"]  # noqa: Y015
     _WhichOneofArgType__filter: _TypeAlias = _typing.Literal["_filter", b"_filter"]  # noqa: Y015
+    _WhichOneofReturnType__payload_crc: _TypeAlias = _typing.Literal["payload_crc"]  # noqa: Y015
+    _WhichOneofArgType__payload_crc: _TypeAlias = _typing.Literal["_payload_crc", b"_payload_crc"]  # noqa: Y015
     _WhichOneofReturnType__user: _TypeAlias = _typing.Literal["user"]  # noqa: Y015
     _WhichOneofArgType__user: _TypeAlias = _typing.Literal["_user", b"_user"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__filter) -> _WhichOneofReturnType__filter | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__payload_crc) -> _WhichOneofReturnType__payload_crc | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__user) -> _WhichOneofReturnType__user | None: ...
 
@@ -336,6 +344,7 @@ class RetainedInfo(_message.Message):
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     PAYLOAD_FIELD_NUMBER: _builtins.int
     EXPIRES_MS_FIELD_NUMBER: _builtins.int
+    PAYLOAD_CRC_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     user: _builtins.str
     """who published it, if that is known"""
@@ -345,6 +354,8 @@ class RetainedInfo(_message.Message):
     payload: _builtins.bytes
     """unless it has over 512 bytes"""
     expires_ms: _builtins.int
+    payload_crc: _builtins.int
+    """the CRC-32 of the whole payload"""
     def __init__(
         self,
         *,
@@ -354,19 +365,24 @@ class RetainedInfo(_message.Message):
         size_bytes: _builtins.int = ...,
         payload: _builtins.bytes | None = ...,
         expires_ms: _builtins.int | None = ...,
+        payload_crc: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_expires_ms", b"_expires_ms", "_payload", b"_payload", "expires_ms", b"expires_ms", "payload", b"payload"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_expires_ms", b"_expires_ms", "_payload", b"_payload", "_payload_crc", b"_payload_crc", "expires_ms", b"expires_ms", "payload", b"payload", "payload_crc", b"payload_crc"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_ms", b"_expires_ms", "_payload", b"_payload", "expires_ms", b"expires_ms", "payload", b"payload", "qos", b"qos", "size_bytes", b"size_bytes", "topic", b"topic", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_ms", b"_expires_ms", "_payload", b"_payload", "_payload_crc", b"_payload_crc", "expires_ms", b"expires_ms", "payload", b"payload", "payload_crc", b"payload_crc", "qos", b"qos", "size_bytes", b"size_bytes", "topic", b"topic", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expires_ms: _TypeAlias = _typing.Literal["expires_ms"]  # noqa: Y015
     _WhichOneofArgType__expires_ms: _TypeAlias = _typing.Literal["_expires_ms", b"_expires_ms"]  # noqa: Y015
     _WhichOneofReturnType__payload: _TypeAlias = _typing.Literal["payload"]  # noqa: Y015
     _WhichOneofArgType__payload: _TypeAlias = _typing.Literal["_payload", b"_payload"]  # noqa: Y015
+    _WhichOneofReturnType__payload_crc: _TypeAlias = _typing.Literal["payload_crc"]  # noqa: Y015
+    _WhichOneofArgType__payload_crc: _TypeAlias = _typing.Literal["_payload_crc", b"_payload_crc"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__expires_ms) -> _WhichOneofReturnType__expires_ms | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__payload) -> _WhichOneofReturnType__payload | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__payload_crc) -> _WhichOneofReturnType__payload_crc | None: ...
 
 Global___RetainedInfo: _TypeAlias = RetainedInfo  # noqa: Y015
 

@@ -18,8 +18,8 @@ from quorumlog.common.text import and_more, size
 from quorumlog.common.units import in_words
 from quorumlog.proto.quotas import ANONYMOUS
 from quorumlog.sync import Client
-from quorumlog.tools.notation.mqtt import parse_user, retained_json
-from quorumlog.tools.notation.text import counted, shortened
+from quorumlog.tools.notation.mqtt import parse_user, payload_text, retained_json
+from quorumlog.tools.notation.text import counted
 from quorumlog.tools.operations.mqtt import clear_retained, end_sessions
 from quorumlog.util.clock import wall_seconds
 
@@ -161,7 +161,7 @@ def _list_retained(client: Client, arguments: argparse.Namespace) -> None:
 
 def _retained_row(message: RetainedMessage) -> list[Cell]:
     expires = _iso_time(message.expires)
-    return [message.topic, message.user, message.qos, size(message.size_bytes), expires, shortened(message.payload)]
+    return [message.topic, message.user, message.qos, size(message.size_bytes), expires, payload_text(message)]
 
 
 def _clear(client: Client, arguments: argparse.Namespace) -> None:

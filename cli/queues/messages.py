@@ -10,7 +10,7 @@ from quorumlog.aio.queueing.scan import Match
 from quorumlog.cli.arguments import ClientCommand, not_empty, positive, whole
 from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.filters import add_filter, filter_parts, reader_of, searching
-from quorumlog.cli.losses import add_dry_run, report_losses
+from quorumlog.cli.losses import add_confirm, add_dry_run, report_losses
 from quorumlog.cli.operating import perform
 from quorumlog.cli.output import Cell, note, print_json, print_table
 from quorumlog.common.text import printable
@@ -39,6 +39,7 @@ def add_message_commands(add: Callable[[str, ClientCommand, str], argparse.Argum
     purge = add("purge", _purge, "drop the messages that are ready")
     purge.add_argument("--retrying", action="store_true", help="also drop the messages that wait for a retry")
     purge.add_argument("--delayed", action="store_true", help="also drop those, and all that are not due yet")
+    add_confirm(purge)
     redrive = add("redrive", _redrive, "move the dead letters of a queue back into it")
     redrive.add_argument("-n", "--limit", type=positive, help="at most this many")
     redrive.add_argument("--rate", type=float, help="at most this many per second")
@@ -161,7 +162,7 @@ def _purge(client: Client, arguments: argparse.Namespace) -> None:
     text = f"purged {counted(taken.count, 'message')} from {arguments.name}"
     _report_change(arguments, {"purged": taken.count}, text, taken, result.preview)
     if staying := result.value.staying:
-        note(f"{staying}; for delayed ones add --retrying or --delayed, or see quorumlog delayed and quorumlog cancel")
+        note(f"{staying}; to drop more, add --retrying or --delayed, or see quorumlog delayed and quorumlog cancel")
 
 
 def _redrive(client: Client, arguments: argparse.Namespace) -> None:

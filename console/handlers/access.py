@@ -12,9 +12,10 @@ from quorumlog.console.arguments import Arguments, Json
 from quorumlog.console.auth.rights import DESCRIBE_CLUSTER
 from quorumlog.console.errors import invalid
 from quorumlog.console.handlers.editing import Edit
-from quorumlog.console.handlers.operating import guard_of, unknown_json, warnings_json
+from quorumlog.console.handlers.operating import guard_of, preview_json, unknown_json, warnings_json
 from quorumlog.proto.quotas import DEFAULT_LIMITS, RATES, TEAM_LIMITS
 from quorumlog.tools.notation.amounts import parse_amount
+from quorumlog.tools.notation.text import counted
 from quorumlog.tools.operations import quotas as quota_operations
 from quorumlog.tools.operations import security
 
@@ -53,12 +54,16 @@ async def set_password(account: Account, arguments: Arguments, name: str) -> Jso
 
 async def delete_user(account: Account, arguments: Arguments, name: str) -> Json:
     """Delete a user with its ACLs, and stop what runs as that user."""
-    result = await security.delete_user(account.client, guard_of(arguments), name)
+    guard = guard_of(arguments)
+    result = await security.delete_user(account.client, guard, name)
     running = result.value.running
     shown = {"running": [one._asdict() for one in running], "unknown": unknown_json(result.unknown)}
     effects = [one.text for one in running] + [f"cannot tell {one['what']}: {one['reason']}" for one in result.unknown]
     if result.value.rules is not None:
-        return {"deleted": False, "dry_run": True, **asdict(result.value.rules), **shown, "effects": effects}
+        rules = result.value.rules
+        if rules.acls or rules.grants:
+            effects.insert(0, f"Would remove {counted(rules.acls, 'ACL')} and {counted(rules.grants, 'AMQP grant')}")
+        return {"deleted": False, **asdict(rules), **shown} | preview_json(guard, result) | {"effects": effects}
     return {"deleted": True, **shown} | warnings_json(result)
 
 
@@ -152,10 +157,14 @@ async def delete_quota(account: Account, arguments: Arguments) -> Json:
     """Remove a user's rates, or the default ones."""
     user = arguments.text("user", "") or None
     guard = guard_of(arguments)
-    present = (await quota_operations.delete_quota(account.client, guard, user)).value
-    if guard.dry_run:
-        return {"deleted": False, "dry_run": True, "quota": present and asdict(present)}
-    return {"deleted": True}
+    result = await quota_operations.delete_quota(account.client, guard, user)
+    if not guard.dry_run:
+        return {"deleted": result.value is not None}
+    if result.value is None:
+        return {"deleted": False, "dry_run": True, "found": False, "quota": None}
+    quota = asdict(result.value)
+    changes = [{"rate": name.replace("_", " "), "per_second": quota[name]} for name in RATES if quota[name] is not None]
+    return {"deleted": False, "quota": quota, "changes": changes} | preview_json(guard, result)
 
 
 async def set_limit(account: Account, arguments: Arguments) -> Json:

@@ -4,15 +4,16 @@ from collections.abc import Callable
 from dataclasses import asdict
 from typing import Any, Final
 
-from quorumlog.aio.managing.mqtt import MqttSession, RetainedMessage
+from quorumlog.aio.managing.mqtt import MqttSession, RetainedMessage, message_of
 from quorumlog.common.numbers import parse_positive_duration, parse_positive_period
 from quorumlog.console.accounts import TIMEOUT, Account
 from quorumlog.console.arguments import Arguments, Json
 from quorumlog.console.errors import invalid
-from quorumlog.console.handlers.operating import guard_of, warnings_json
+from quorumlog.console.handlers.operating import guard_of, preview_json, warnings_json, with_losses
+from quorumlog.proto.mqtt_admin_pb2 import RetainedInfo
 from quorumlog.proto.quotas import ANONYMOUS
-from quorumlog.tools.notation.mqtt import parse_user, retained_json
-from quorumlog.tools.notation.text import counted, shortened
+from quorumlog.tools.notation.mqtt import parse_user, payload_text, retained_json
+from quorumlog.tools.notation.text import counted
 from quorumlog.tools.operations import mqtt as operations
 from quorumlog.tools.operations.action import Guard, Result
 from quorumlog.tools.operations.matches import Matches
@@ -58,7 +59,7 @@ def _session_json(session: MqttSession) -> Json:
 
 def _retained_json(message: RetainedMessage) -> Json:
     seconds_left = None if message.expires is None else max(0, message.expires - wall_ms() / 1000)
-    return retained_json(message) | {"seconds_left": seconds_left}
+    return retained_json(message) | {"seconds_left": seconds_left, "preview": payload_text(message)}
 
 
 def _limit(arguments: Arguments) -> int | None:
@@ -100,13 +101,15 @@ def _matches_json[T](guard: Guard, result: Result[Matches[T]], verb: str, noun: 
     shown = result.value.shown
     if not guard.dry_run:
         return {verb: count, "summary": counted(count, noun)} | warnings_json(result)
-    return {
+    plan = {
         verb: count,
+        "found": bool(shown),
         "summary": counted(len(shown), noun),
         "changes": [row(match) for match in shown.values()],
         "effects": [f"These are the first of {count:,}. Repeat this for the others."] if count > len(shown) else [],
         "confirmed": {"selection": list(shown)},
     }
+    return with_losses(plan, preview_json(guard, result)) if result.preview else plan
 
 
 def _session_row(session: MqttSession) -> Json:
@@ -135,5 +138,5 @@ async def clear_retained(account: Account, arguments: Arguments) -> Json:
     return _matches_json(guard, result, "cleared", "retained message", _retained_row)
 
 
-def _retained_row(message: RetainedMessage) -> Json:
-    return {"topic": message.topic, "user": message.user or None, "payload": shortened(message.payload)}
+def _retained_row(info: RetainedInfo) -> Json:
+    return {"topic": info.topic, "user": info.user or None, "payload": payload_text(message_of(info))}

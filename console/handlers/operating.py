@@ -19,7 +19,7 @@ def preview_json(guard: Guard, result: Result[Any]) -> Json:
     """Return the keys that a dry run adds; none for a real run."""
     if not guard.dry_run:
         return {}
-    return {"dry_run": True} | (for_forms(result.preview.to_json()) if result.preview else {})
+    return {"dry_run": True} | (for_forms(result.preview.to_json(), result.preview.code) if result.preview else {})
 
 
 def with_losses(plan: Json, previewed: Json) -> Json:

@@ -42,7 +42,7 @@ async def purge(account: Account, arguments: Arguments, name: str) -> Json:
         if _selects(arguments):
             raise invalid("give either an offset, or a filter or selection")
         walk = None
-        choice = Choice(offsets=[_place(arguments)])
+        choice = Choice(offsets=[await _place(account, arguments, name)])
     else:
         walk = _walk(account, arguments)
         choice = Choice() if walk is None else _steps(arguments, walk)
@@ -100,12 +100,12 @@ def _taken_json(taken: Taken, walk: QueueWalk | None = None) -> Json:
         return notice
     if taken.selection is None:
         return walk.view.unreadable_json() | notice
-    return {"selection": str(taken.selection)} | walk.progress() | {"more": taken.more}
+    return {"selection": str(taken.selection)} | walk.progress() | {"more": taken.more, "staying": taken.staying}
 
 
 async def retry_dead_letter(account: Account, arguments: Arguments, name: str) -> Json:
     """Move one dead letter out of the queue that holds it."""
-    partition, offset = _place(arguments)
+    partition, offset = await _place(account, arguments, name)
     to = arguments.text("to", "") or None
     result = await operations.retry_dead_letter(
         account.client, guard_of(arguments), name, arguments.vhost(), partition=partition, offset=offset, to=to
@@ -116,7 +116,7 @@ async def retry_dead_letter(account: Account, arguments: Arguments, name: str) -
 
 async def delete_dead_letter(account: Account, arguments: Arguments, name: str) -> Json:
     """Drop one dead letter from the queue that holds it."""
-    partition, offset = _place(arguments)
+    partition, offset = await _place(account, arguments, name)
     guard = guard_of(arguments)
     result = await operations.delete_dead_letter(
         account.client, guard, name, arguments.vhost(), partition=partition, offset=offset
@@ -125,7 +125,11 @@ async def delete_dead_letter(account: Account, arguments: Arguments, name: str) 
     return {"deleted": not guard.dry_run} | _taken_json(result.value) | preview_json(guard, result)
 
 
-def _place(arguments: Arguments) -> tuple[int, int]:
+async def _place(account: Account, arguments: Arguments, name: str) -> tuple[int, int]:
+    """Return the partition and offset of one message. `queue_id` says in which queue of that name it was listed."""
+    if arguments.has("queue_id"):
+        queue_id = arguments.text("queue_id")
+        await operations.require_same_queue(account.client, guard_of(arguments), name, arguments.vhost(), queue_id)
     return arguments.number("partition") or 0, whole_number("offset", arguments.given.get("offset"), 0, OFFSET_MAX)
 
 

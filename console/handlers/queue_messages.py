@@ -45,7 +45,8 @@ async def _peek(account: Account, arguments: Arguments, queue: RemoteQueue) -> J
             room -= size_of(record)
             if len(records) == limit or room <= 0:
                 break
-    return {"records": records, **walk.progress()}
+    page = {"records": records, **walk.progress()}
+    return page if arguments.has("download") else _marked(page, queue_id=str(queue.queue.queue_id))
 
 
 async def search(account: Account, arguments: Arguments, name: str) -> Json:

@@ -15,7 +15,7 @@ from quorumlog.console.arguments import OFFSET_MAX, PAGE_ROWS, Arguments, Json, 
 from quorumlog.console.errors import HttpError, invalid
 from quorumlog.console.handlers.editing import Edit
 from quorumlog.console.handlers.messages import LIMIT_MAX, RESPONSE_BYTES, record_from, searches
-from quorumlog.console.handlers.operating import guard_of, warnings_json
+from quorumlog.console.handlers.operating import guard_of, preview_json, warnings_json
 from quorumlog.console.handlers.topics import queues_by_topic
 from quorumlog.console.monitor import MonitorSnapshot
 from quorumlog.console.search import BYTES_MAX, RECORDS_MAX, SECONDS_MAX, size_of
@@ -182,10 +182,15 @@ async def run(account: Account, _: Arguments, topic: str, name: str) -> Json:
 async def delete(account: Account, arguments: Arguments, topic: str, name: str) -> Json:
     """Delete a schedule."""
     guard = guard_of(arguments)
-    found = (await delete_schedule(account.client, guard, name, topic)).value
-    if guard.dry_run:
-        return {"deleted": False, "dry_run": True, "schedule": found.schedule and schedule_json(found.schedule)}
-    return {"deleted": found.existed}
+    result = await delete_schedule(account.client, guard, name, topic)
+    schedule = result.value.schedule
+    if not guard.dry_run:
+        return {"deleted": result.value.existed}
+    if schedule is None:
+        return {"deleted": False, "dry_run": True, "found": False, "schedule": None}
+    value = await readable_value(account.client, schedule, Deadline(TIMEOUT))
+    row = {"rule": schedule.cron, "zone": schedule.zone, "sends": None if value is None else shortened(value)}
+    return {"deleted": False, "schedule": schedule_json(schedule), "changes": [row]} | preview_json(guard, result)
 
 
 async def delayed(account: Account, arguments: Arguments, name: str) -> Json:

@@ -2,6 +2,8 @@
 import { $, element } from "./common.js";
 import { size, visible } from "./formats.js";
 
+export const ASKED_AGAIN = "Nothing was done yet, because this has changed since you were asked.";
+
 function table(changes) {
   const row = (tag, cells) => element("tr", "", ...cells.map((cell) => element(tag, "wrap", visible(cell))));
   const titles = Object.keys(changes[0]).map((name) => name[0].toUpperCase() + name.slice(1).replace(/_bytes$/, "").replaceAll("_", " "));

@@ -9,11 +9,12 @@
 //                          An input with data-identity says what is edited: it is always sent, and cannot be changed.
 //   keep                   a dialog that opens with what was last sent
 //   counted                the result's key for a number of messages: count those of the search first, as {count}
+//   listed                 the result's key for a number of things: act on those that the preview lists, in steps
 //   done                   what to say afterwards
 //   then                   or where to go; empty reloads
 import { $, api, located, notify } from "./common.js";
-import { changeCounted } from "./counted.js";
-import { ask, toast, warnOnNextPage } from "./dialogs.js";
+import { changeCounted, changeListed } from "./counted.js";
+import { ASKED_AGAIN, ask, toast, warnOnNextPage } from "./dialogs.js";
 import { isJson } from "./formats.js";
 import { withLabels } from "./labels.js";
 
@@ -105,27 +106,35 @@ export function fieldsOf(form, submitter) {
 /** The search as typed. A field that was cleared but still narrows the shown list narrows the change too. */
 const searched = () => ($("#search") ? { ...$("#search").applied, ...fieldsOf($("#search")) } : {});
 
-/** Returns the result, or nothing if the user declines. */
+const GONE = "Nothing was changed: it is gone already.";
+
+/** Asks again for as long as more would go than the user has seen. Returns the result, or nothing if the user declines. */
 async function send(form, submitter) {
-  const { confirm, consequence, preview, counted } = form.dataset;
+  const { confirm, consequence, preview, counted, listed } = form.dataset;
   const [method, url] = form.dataset.api.split(" ");
   const fields = { ...fieldsOf(form, submitter), ...("searched" in form.dataset && searched()) };
   if (fields.expected && ![...form.elements].some(isChanged)) throw new Error("Nothing was changed.");
   if (counted) return changeCounted(url, { ...searched(), ...fields }, form.dataset);
-  const plan = preview === undefined ? {} : await api(method, url, { ...fields, dry_run: true });
-  const explanation = [...(plan.effects ?? []), consequence].filter(Boolean).join("\n");
-  if (confirm && !(await ask(fill(confirm, { ...plan, ...fields }), explanation, plan.changes))) return;
-  // A reset applies the offsets that were shown, even if the log has grown since.
-  return sendConfirmed(method, url, { ...fields, offsets: plan.offsets, ...plan.confirmed });
-}
-
-/** Asks again for as long as the request would destroy more than the user has seen. */
-async function sendConfirmed(method, url, fields) {
-  try {
-    return await api(method, url, fields);
-  } catch (error) {
-    if (!error.confirmed) throw error;
-    if (await ask("Nothing was changed yet. Destroy this too?", error.effects.join("\n"))) return sendConfirmed(method, url, { ...fields, ...error.confirmed });
+  const dryRun = () => api(method, url, { ...fields, dry_run: true });
+  let plan = preview === undefined ? {} : await dryRun();
+  for (let isRepeat = false; ; isRepeat = true) {
+    if (plan.found === false) throw new Error(GONE);
+    const question = confirm ? fill(confirm, { ...plan, ...fields }) : "Nothing was changed yet. Destroy this too?";
+    const explanation = [isRepeat && confirm && ASKED_AGAIN, ...(plan.effects ?? []), consequence].filter(Boolean).join("\n");
+    if ((confirm || isRepeat) && !(await ask(question, explanation, plan.changes))) return;
+    // A reset applies the offsets that were shown, even if the log has grown since.
+    const request = { ...fields, offsets: plan.offsets, ...plan.confirmed };
+    try {
+      const result = await (listed ? changeListed(url, request, listed) : api(method, url, request));
+      if (result) return result;
+    } catch (error) {
+      if (!error.confirmed) throw error;
+      if (error.room || preview === undefined) { // only the refusal's own code has room for more
+        plan = { ...plan, effects: error.effects, confirmed: { ...plan.confirmed, ...error.confirmed } };
+        continue;
+      }
+    }
+    plan = await dryRun();
   }
 }
 
@@ -134,6 +143,7 @@ async function submit(form, submitter) {
   const result = await send(form, submitter);
   if (!result) return;
   if (!form.dataset.counted && result.purged === 0) throw new Error("This message is running or gone.");
+  if (form.dataset.api.startsWith("DELETE") && (result.deleted ?? result.changed) === false) throw new Error(GONE);
   const warnings = [...(result.warnings ?? []), result.notice].filter(Boolean);
   if (then !== undefined && warnings.length) warnOnNextPage(warnings.join("\n"));
   if (then === "") return location.reload();

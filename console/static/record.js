@@ -38,18 +38,18 @@ function cancelAction({ handle }) {
   return action("Cancel", "danger", { api: `DELETE /api/delayed/${handle}`, ...texts });
 }
 
-function cause({ dead, partition, offset }, url) {
+function cause({ dead, partition, offset, queue_id }, url) {
   const api = (verb) => `POST ${url}/${verb}-dead-letter`;
   const retry = action("Retry", "", {
     api: api("retry"),
-    body: JSON.stringify({ partition, offset, ...(dead.amqp && { to: dead.queue }) }),
+    body: JSON.stringify({ partition, offset, queue_id, ...(dead.amqp && { to: dead.queue }) }),
     confirm: `Move this dead letter to ${dead.amqp ? "{to}" : dead.queue}?`,
     consequence: "Its headers say that it died there. It leaves this queue once that one has it.",
     done: "The dead letter is retried",
   });
   const remove = action("Delete", "danger", {
     api: api("delete"),
-    body: JSON.stringify({ partition, offset }),
+    body: JSON.stringify({ partition, offset, queue_id }),
     confirm: "Delete the dead letter at offset {offset}?",
     consequence: "This cannot be undone.",
     done: "The dead letter is deleted",
@@ -65,10 +65,10 @@ function cause({ dead, partition, offset }, url) {
 /** A message that is back in the queue where it died is a job again. */
 export const isDead = ({ dead, state }, queue) => Boolean(dead) && (state === "dead" || dead.queue !== queue);
 
-function standing({ state, attempt, next_try_ms, holder, last_error, handle, partition, offset }, url) {
+function standing({ state, attempt, next_try_ms, holder, last_error, handle, partition, offset, queue_id }, url) {
   const remove = action("Remove", "danger", {
     api: `POST ${url}/purge`,
-    body: JSON.stringify({ partition, offset }),
+    body: JSON.stringify({ partition, offset, queue_id }),
     confirm: "Remove the message at offset {offset}?",
     consequence: "No worker will get it. This cannot be undone.",
     done: "The message is removed",

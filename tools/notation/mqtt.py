@@ -2,11 +2,13 @@
 
 from base64 import b64encode
 from dataclasses import asdict
-from typing import Any
+from typing import Any, Final
 
 from quorumlog.aio.managing.mqtt import RetainedMessage
 from quorumlog.proto.quotas import ANONYMOUS
-from quorumlog.tools.notation.text import as_text
+from quorumlog.tools.notation.text import as_text, shortened
+
+_SHOWN_BYTES: Final = 16
 
 
 def parse_user(name: str) -> str:
@@ -30,3 +32,13 @@ def retained_json(message: RetainedMessage) -> dict[str, Any]:
         if shown["payload"] is None:
             shown["payload_base64"] = b64encode(message.payload).decode()
     return shown
+
+
+def payload_text(message: RetainedMessage) -> str:
+    """Return the start of a payload for a table: as text, or else in hexadecimal."""
+    if message.payload is None:
+        return "(too large to list)"
+    if as_text(message.payload) is not None:
+        return shortened(message.payload)
+    more = "..." if len(message.payload) > _SHOWN_BYTES else ""
+    return f"hex {message.payload[:_SHOWN_BYTES].hex(' ')}{more}"

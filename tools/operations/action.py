@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from quorumlog.aio.client import Client
 from quorumlog.aio.managing.losses import Call, ask_losses
 from quorumlog.errors import QuorumlogError
-from quorumlog.tools.operations.previews import NotConfirmed, Preview
+from quorumlog.tools.operations.previews import Loss, NotConfirmed, Preview
 
 type Unknown = Mapping[str, str]
 """`what` could not be found out, and the `reason`."""
@@ -21,7 +21,7 @@ class Guard:
     dry_run: bool = False
     """Check and preview, but change nothing."""
     confirm: str | None = None
-    """The code of a preview or refusal, which allows the losses that it has shown."""
+    """The code of a preview or refusal, which allows the losses that it has shown, and no more."""
     confirm_option: str = "confirm={}"
     """How the user gives that code, for hints."""
 
@@ -56,4 +56,12 @@ async def check_losses(client: Client, guard: Guard, call: Call, warnings: Seque
         for warning in warnings:
             refusal.add_note(f"warning: {warning}")
         raise
+    return preview
+
+
+def check_shown(guard: Guard, subject: object = None, rows: Sequence[Loss] = ()) -> Preview:
+    """Like `check_losses`, for an action that the nodes do not preview. See `Preview` for the arguments."""
+    preview = Preview(Call(), rows, subject)
+    if not guard.dry_run:
+        preview.require(guard.confirm, guard.confirm_option)
     return preview

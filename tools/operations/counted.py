@@ -10,6 +10,7 @@ from quorumlog.errors import InvalidRequest
 
 BATCH_OFFSETS: Final = 10_000
 _CODE: Final = "INVALID_REQUEST"
+_WITH_RETRYING: Final = "+retrying"
 _QUEUE_ID: Final = re.compile(r"\w+", re.ASCII)
 _PARTITION: Final = re.compile(r"\d{1,9}", re.ASCII)
 _RUN: Final = re.compile(r"(\d{1,18})(?:-(\d{1,18}))?", re.ASCII)
@@ -20,10 +21,12 @@ class CountedElsewhere(InvalidRequest):
 
 
 class Counted:
-    """Written as `QUEUE_ID;PARTITION,OFFSET,FIRST-LAST;...`."""
+    """Written as `QUEUE_ID;PARTITION,OFFSET,FIRST-LAST;...`, with `+retrying` after the id if it has that flag."""
 
-    def __init__(self, queue_id: str) -> None:
+    def __init__(self, queue_id: str, *, with_retrying: bool = False) -> None:
         self._queue_id = queue_id
+        self.with_retrying = with_retrying
+        """It was counted for a purge that also takes the messages which wait for a retry."""
         self.runs = defaultdict[int, list[range]](list)
         self.count = 0
 
@@ -41,7 +44,8 @@ class Counted:
 
     @override
     def __str__(self) -> str:
-        return self._queue_id + "".join(
+        head = self._queue_id + (_WITH_RETRYING if self.with_retrying else "")
+        return head + "".join(
             f";{partition}" + "".join(f",{run[0]}-{run[-1]}" if len(run) > 1 else f",{run[0]}" for run in runs)
             for partition, runs in self.runs.items()
         )
@@ -50,8 +54,9 @@ class Counted:
     def parse(cls, text: str, queue_id: str, partitions: int) -> Self:
         """Raises InvalidRequest, also if the queue was created again: its offsets then name other messages."""
         damaged = InvalidRequest("the selection is not valid", hint="pass it unchanged from a dry run", code=_CODE)
-        counted = cls(queue_id)
-        (found_id, *parts) = text.split(";")
+        (head, *parts) = text.split(";")
+        found_id = head.removesuffix(_WITH_RETRYING)
+        counted = cls(queue_id, with_retrying=found_id != head)
         if not _QUEUE_ID.fullmatch(found_id):
             raise damaged
         if found_id != queue_id:

@@ -12,9 +12,10 @@ from quorumlog.aio.managing.group_progress import Progress, progress_of
 from quorumlog.archive.location import Location
 from quorumlog.core.refusals import needing
 from quorumlog.descriptions import GroupSummary, MemberDescription
-from quorumlog.errors import ArchiveDamaged, OffsetOutOfRange, Retriable, UnknownGroup
+from quorumlog.errors import ArchiveDamaged, GroupNotEmpty, OffsetOutOfRange, Retriable, UnknownGroup
 from quorumlog.proto.names import ROCKETMQ_GROUP
 from quorumlog.tools.notation.positions import Position, lookup_for
+from quorumlog.tools.notation.text import counted
 from quorumlog.tools.operations.action import Guard, Result, check_losses
 from quorumlog.tools.operations.archived import archived_notes, offsets_with_archive
 from quorumlog.tools.operations.offsets import choose_offsets, look_up
@@ -149,7 +150,10 @@ async def _choose(
 
 
 async def _offsets_of(client: Client, guard: Guard, name: str, topic: str) -> dict[int, int] | None:
-    """Return a group's offsets in a topic, or None if there is no such group. Only its coordinator is asked."""
+    """Return a group's offsets in a topic, or None if there is no such group. Only its coordinator is asked.
+
+    Raises GroupNotEmpty as the reset would, so that no preview offers what cannot be done.
+    """
     try:
         with needing("read"):
             group = await groups.describe_group(client._cluster, name, Deadline(guard.timeout))
@@ -157,6 +161,9 @@ async def _offsets_of(client: Client, guard: Guard, name: str, topic: str) -> di
         return None
     if group.state == ROCKETMQ_GROUP:  # which has no offsets, so a reset creates another group of its name
         return None
+    if group.members:
+        message = f"group {name!r} has {counted(len(group.members), 'member')}"
+        raise GroupNotEmpty(message, hint="stop the members of the group first", code="GROUP_NOT_EMPTY")
     places = [(commit.partition, commit.offset) for commit in group.offsets]
     places += [(backlog.partition, backlog.offset) for backlog in group.backlogs]
     return {place.partition: offset for place, offset in places if place.topic == topic and offset >= 0}

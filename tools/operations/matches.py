@@ -1,12 +1,14 @@
 """Acts on all that match a search, or with a `selection` only on those that a dry run has shown."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Final
 
-from quorumlog.tools.operations.action import Guard, Result
+from quorumlog.errors import InvalidRequest
+from quorumlog.tools.operations.action import Guard, Result, check_shown
+from quorumlog.tools.operations.previews import Loss
 
 SHOWN_MAX: Final = 2000
 CONCURRENT_CALLS: Final = 16
@@ -32,17 +34,31 @@ def fingerprint(*identity: object) -> str:
 
 
 async def act_on_matches[T](
-    guard: Guard, find: Find[T], act: Act[T], *, listed: bool, selection: Collection[str] | None
+    guard: Guard,
+    find: Find[T],
+    act: Act[T],
+    *,
+    listed: bool,
+    selection: Collection[str] | None,
+    loss_of: Callable[[Iterable[T]], Loss] | None = None,
 ) -> Result[Matches[T]]:
-    """With `listed`, a dry run shows the matches. With `selection`, a real run leaves all others alone."""
+    """With `listed`, a dry run shows the matches. With `selection`, a real run leaves all others alone.
+
+    `loss_of` counts the messages that go with some matches. A confirmation limits that count.
+    """
     if guard.dry_run and listed:
         shown = await find(SHOWN_MAX)
-        return Result(Matches(await act(None) if len(shown) == SHOWN_MAX else len(shown), shown))
+        preview = None if loss_of is None else check_shown(guard, rows=[loss_of(shown.values())])
+        return Result(Matches(await act(None) if len(shown) == SHOWN_MAX else len(shown), shown), preview)
+    if guard.confirm is not None and selection is None:
+        raise InvalidRequest("a confirmation needs the selection of its dry run", hint="send both, or neither")
     if guard.dry_run or selection is None:
         return Result(Matches(await act(None), {}))
     selected = set(selection)
     # Newer matches may sort before those that were shown.
     matches = [match for key, match in (await find(2 * SHOWN_MAX)).items() if key in selected]
+    if loss_of is not None:
+        check_shown(guard, rows=[loss_of(matches)])
     done = 0
     for first in range(0, len(matches), CONCURRENT_CALLS):
         done += sum(await asyncio.gather(*map(act, matches[first : first + CONCURRENT_CALLS])))

@@ -1,12 +1,14 @@
 """MQTT sessions and retained messages. For `listed` and `selection`, see `act_on_matches`."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 from quorumlog.aio.client import Client
-from quorumlog.aio.managing.mqtt import MqttSession, RetainedMessage
+from quorumlog.aio.managing.mqtt import MqttSession
+from quorumlog.proto.mqtt_admin_pb2 import RetainedInfo
 from quorumlog.tools.operations.action import Guard, Result
 from quorumlog.tools.operations.matches import Matches, act_on_matches, fingerprint
+from quorumlog.tools.operations.previews import Loss
 
 
 async def end_sessions(
@@ -22,17 +24,22 @@ async def end_sessions(
 
     async def find(limit: int) -> dict[str, MqttSession]:
         found = await client.mqtt.sessions(**conditions, limit=limit, timeout=guard.timeout)
-        return {fingerprint(session.user, session.client_id): session for session in found}
+        return {fingerprint(session.user, session.client_id, session.online): session for session in found}
 
     async def end(session: MqttSession | None) -> int:
         narrowed = dict(conditions)
         if session is not None:
-            narrowed |= {"user": session.user or "", "client_id": session.client_id}
+            narrowed |= {"user": session.user or "", "client_id": session.client_id, "online": session.online}
         return await client.mqtt.end_sessions(
             **narrowed, everything=everything, dry_run=guard.dry_run, timeout=guard.timeout
         )
 
-    return await act_on_matches(guard, find, end, listed=listed, selection=selection)
+    return await act_on_matches(guard, find, end, listed=listed, selection=selection, loss_of=_backlog_of)
+
+
+def _backlog_of(sessions: Iterable[MqttSession]) -> Loss:
+    count = sum(session.backlog for session in sessions)
+    return Loss(kind=Loss.UNREAD, owner=Loss.MQTT_SESSIONS, count=count, precision=Loss.AT_MOST, is_named=True)
 
 
 async def clear_retained(
@@ -43,17 +50,16 @@ async def clear_retained(
     *,
     listed: bool = False,
     selection: Collection[str] | None = None,
-) -> Result[Matches[RetainedMessage]]:
+) -> Result[Matches[RetainedInfo]]:
     """Clear the retained messages that match a filter, that a user has published, or both."""
 
-    async def find(limit: int) -> dict[str, RetainedMessage]:
-        found = await client.mqtt.retained(pattern, user=user, limit=limit, timeout=guard.timeout)
-        return {
-            fingerprint(message.topic, message.user, message.size_bytes, message.payload): message for message in found
-        }
+    async def find(limit: int) -> dict[str, RetainedInfo]:
+        found = await client.mqtt._list_retained(pattern, user, limit, guard.timeout)
+        return {fingerprint(one.topic, one.user, one.size_bytes, one.payload, one.payload_crc): one for one in found}
 
-    async def clear(message: RetainedMessage | None) -> int:
-        narrowed = pattern if message is None else message.topic
-        return await client.mqtt.clear_retained(narrowed, user=user, dry_run=guard.dry_run, timeout=guard.timeout)
+    async def clear(message: RetainedInfo | None) -> int:
+        if message is not None:
+            return await client.mqtt._clear_listed(message, guard.timeout)
+        return await client.mqtt.clear_retained(pattern, user=user, dry_run=guard.dry_run, timeout=guard.timeout)
 
     return await act_on_matches(guard, find, clear, listed=listed, selection=selection)

@@ -1,19 +1,19 @@
 """What a call would destroy, as the command line and the console show it, and how a user confirms that.
 
-A confirmation is `LIMIT-DIGEST`, such as `10-3fa9c1`. The digest stands for the call and for whom it hurts, and the
-limit for how many messages it may take beyond what it names. So it covers nothing that has appeared since it was shown.
-A limit alone covers messages only.
+A confirmation covers what was shown, and nothing that has appeared or grown since. A number alone covers only messages
+that the call does not name.
 """
 
-import re
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from hashlib import sha256
 from typing import Any, Final
 
 from quorumlog.common.text import and_more
-from quorumlog.errors import InvalidRequest, QuorumlogError
+from quorumlog.errors import QuorumlogError
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.tools.notation.confirmation import Confirmation
 from quorumlog.tools.notation.descriptions import periods_text
 
 Loss = pb.Loss
@@ -22,7 +22,6 @@ GROWTH_ALLOWED: Final = 3
 """A confirmation that was outgrown is offered again with room for this many times its growth. Otherwise nothing could
 be confirmed on a busy topic."""
 _SHOWN_IN_ERROR: Final = 5
-_CONFIRMATION: Final = re.compile(r"([0-9]{1,19})(?:-([0-9a-f]{6}))?")
 _MESSAGES: Final = (Loss.RECORDS, Loss.JOBS, Loss.RETRYING, Loss.UNREAD, Loss.UNARCHIVED, Loss.DELAYED)
 """The kinds whose counts change while the cluster works."""
 _COUNTED: Final = {
@@ -43,12 +42,12 @@ _PRECISIONS: Final = {Loss.EXACT: "", Loss.AT_MOST: "up to ", Loss.ABOUT: "about
 
 
 class NotConfirmed(QuorumlogError):
-    """A call would destroy more than it names, and the user has not confirmed that."""
+    """A call would destroy more than it names, or than the user has confirmed."""
 
     def __init__(self, message: str, hint: str, shown: dict[str, Any]) -> None:
         super().__init__(message, hint=hint, code="CONFIRMATION_REQUIRED")
         self.shown = shown
-        """As `Preview.to_json`, with the confirmation that is offered. If that allows more, `room` says how many."""
+        """As `Preview.to_json`, with the confirmation that is offered. `room` says by how much each count may grow."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +56,8 @@ class Preview:
 
     call: pb.PreviewLossRequest
     rows: Sequence[Loss]
+    subject: object = None
+    """What else the user has seen of the thing that goes. Its `repr` must be the same when the confirmation is used."""
 
     @property
     def losses(self) -> list[Loss]:
@@ -65,9 +66,14 @@ class Preview:
         return sorted(real, key=lambda row: row.is_named)
 
     @property
+    def code(self) -> str:
+        """What confirms this, and no more."""
+        return self._code_with(room=0)
+
+    @property
     def confirmation(self) -> str | None:
-        """What confirms exactly this; None if the call destroys only what it names."""
-        return f"{self._message_count()}-{self._digest()}" if self._unnamed() else None
+        """The `code` if the call needs it; None if it destroys only what it names."""
+        return self.code if self._unnamed() else None
 
     def to_json(self) -> dict[str, Any]:
         """Return the keys that every dry run and refusal has."""
@@ -75,27 +81,57 @@ class Preview:
 
     def require(self, given: str | None, option: str) -> None:
         """Raise NotConfirmed unless the call may be made. `option` shows how to confirm, with {} for the value."""
-        limit, digest = _parse(given, option)
-        if not (unnamed := self._unnamed()):
+        confirmed = None if given is None else Confirmation.parse(given, option)
+        if self._is_allowed(confirmed):
             return
-        count = self._message_count()
-        is_same = digest == self._digest() or (digest is None and all(row.kind in _MESSAGES for row in unnamed))
-        if limit is not None and is_same and count <= limit:
-            return
-        shown = self.to_json()
-        advice = "to destroy that too"
-        if limit is None:
+        room = 0
+        advice = "to destroy that"
+        listed = self.losses
+        if confirmed is None:
             reason = "this would destroy more than it names"
-        elif is_same and digest is not None:
-            reason = f"this would now destroy {count:,} messages, not {limit:,}"
-            room = count + GROWTH_ALLOWED * (count - limit)
-            shown |= {"confirm": f"{room}-{digest}", "room": room}
-            advice = f"to destroy up to {room:,}, in case more arrive"
+            advice = "to destroy that too"
+            listed = self._unnamed()
+        elif growth := self._growth(confirmed):
+            reason = "this would now destroy more than was confirmed"
+            room = GROWTH_ALLOWED * growth
+            advice = f"to destroy that, and up to {room:,} more in each count in case more arrive"
         else:
             reason = "the confirmation does not cover what this would destroy now"
-        listed = "; ".join(map(sentence, unnamed[:_SHOWN_IN_ERROR])) + and_more(len(unnamed) - _SHOWN_IN_ERROR)
-        message = f"nothing was changed, because {reason}: {listed}{periods_text(self.call.alter_topic.set)}"
-        raise NotConfirmed(message, f"{advice}, add {option.format(shown['confirm'])}", shown)
+        shown = self.to_json() | {"confirm": self._code_with(room)} | ({"room": room} if room else {})
+        texts = "; ".join(map(sentence, listed[:_SHOWN_IN_ERROR])) + and_more(len(listed) - _SHOWN_IN_ERROR)
+        message = f"nothing was changed, because {reason}{texts and ': '}{texts}"
+        hint = f"{advice}, add {option.format(shown['confirm'])}"
+        raise NotConfirmed(message + periods_text(self.call.alter_topic.set), hint, shown)
+
+    def _is_allowed(self, confirmed: Confirmation | None) -> bool:
+        if confirmed is None:
+            return not self._unnamed()
+        if self._message_count() > confirmed.total:
+            return False
+        if confirmed.digest is None:
+            return all(row.kind in _MESSAGES for row in self._unnamed())
+        is_harmless = not self.losses and self.subject is None
+        return is_harmless or self._growth(confirmed) == 0
+
+    def _growth(self, confirmed: Confirmation) -> int | None:
+        """By how much a count exceeds its limit, at most. None if the confirmation is for something else."""
+        counts = self._counts()
+        if confirmed.digest != self._digest() or len(confirmed.limits) != len(counts):
+            return None
+        return max([0, *(count - limit for count, limit in zip(counts, confirmed.limits, strict=True))])
+
+    def _code_with(self, room: int) -> str:
+        total = self._message_count() + room * sum(row.kind in _MESSAGES and not row.is_named for row in self.rows)
+        return str(Confirmation(total, self._digest(), tuple(count + room for count in self._counts())))
+
+    def _counts(self) -> list[int]:
+        """The counts of messages, in a fixed order. A job that begins to retry is no new one."""
+        counts = Counter[tuple[int, int, str, str]]()
+        for row in self.rows:
+            if row.kind in _MESSAGES:
+                kind = Loss.JOBS if row.kind == Loss.RETRYING else row.kind
+                counts[kind, row.owner, row.name, row.topic] += row.count
+        return [counts[key] for key in sorted(counts)]
 
     def _unnamed(self) -> list[Loss]:
         return [row for row in self.losses if not row.is_named]
@@ -108,26 +144,15 @@ class Preview:
     def _digest(self) -> str:
         """It includes the readers that lose nothing just now, so that it stays the same while they work."""
         owners = {
-            (row.kind, row.owner, row.name, row.topic, 0 if row.kind in _MESSAGES else row.count)
-            for row in self.rows
-            if not row.is_named
+            (row.kind, row.owner, row.name, row.topic, 0 if row.kind in _MESSAGES else row.count) for row in self.rows
         }
         call = pb.PreviewLossRequest()
         call.CopyFrom(self.call)
         for field in ("delete_records", "reset_group"):
             if call.WhichOneof("call") == field:  # a time or "end" means other offsets at each run
                 getattr(call, field).ClearField("by_partition")
-        return sha256(call.SerializeToString(deterministic=True) + ascii(sorted(owners)).encode()).hexdigest()[:6]
-
-
-def _parse(given: str | None, option: str) -> tuple[int | None, str | None]:
-    """Return the limit and the digest."""
-    if given is None:
-        return None, None
-    if (match := _CONFIRMATION.fullmatch(given.strip())) is None:
-        hint = f"copy it from the refusal or a dry run; it looks like {option.format('10-3fa9c1')}"
-        raise InvalidRequest(f"{given[:40]!r} is not a confirmation", hint=hint)
-    return int(match[1]), match[2]
+        seen = ascii((sorted(owners), self.subject))
+        return sha256(call.SerializeToString(deterministic=True) + seen.encode()).hexdigest()[:6]
 
 
 def sentence(row: Loss) -> str:
@@ -149,7 +174,7 @@ def sentence(row: Loss) -> str:
 
 def _owner(row: Loss) -> str:
     if row.owner == Loss.MQTT_SESSIONS:
-        return "an MQTT session"
+        return "the selected MQTT sessions" if row.is_named else "an MQTT session"
     kind = Loss.Owner.Name(row.owner).lower()
     return f"{kind} {row.name!r}" if row.name else f"some {kind} that this user may not describe"
 
@@ -167,9 +192,9 @@ def _row_json(row: Loss) -> dict[str, Any]:
     }
 
 
-def for_forms(shown: dict[str, Any]) -> dict[str, Any]:
+def for_forms(shown: dict[str, Any], code: str) -> dict[str, Any]:
     """Add to a preview's JSON the sentences that the console shows, and the fields that it sends if the user agrees."""
     effects = [f"Would destroy: {row['text']}" for row in shown["losses"]]
     if "room" in shown:
-        effects.append(f"More keep arriving, so this confirms up to {shown['room']:,} messages.")
-    return shown | {"effects": effects, "confirmed": {"confirm": shown["confirm"]} if shown["confirm"] else {}}
+        effects.append(f"In case more arrive, this also confirms up to {shown['room']:,} more in each count.")
+    return shown | {"effects": effects, "confirmed": {"confirm": code}}

@@ -16,7 +16,9 @@ from quorumlog.core.filters import PARTS
 from quorumlog.errors import InvalidRequest, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import Record
-from quorumlog.tools.operations.action import Guard, Result, check_losses
+from quorumlog.tools.operations.action import Guard, Result, check_losses, check_shown
+from quorumlog.tools.operations.counted import CountedElsewhere
+from quorumlog.tools.operations.previews import Loss
 from quorumlog.tools.operations.queue_names import target_named
 from quorumlog.tools.operations.queue_steps import Steps, Taken, take_in_steps
 
@@ -76,6 +78,13 @@ async def open_dead_letters(client: Client, guard: Guard, queue: RemoteQueue) ->
     return Result(await RemoteQueue.find(client._cluster, queue.queue.policy.dead_letters, Deadline(guard.timeout)))
 
 
+async def require_same_queue(client: Client, guard: Guard, name: str, vhost: str | None, queue_id: str) -> None:
+    """Raise CountedElsewhere if the queue was created again, because its offsets then name other messages."""
+    if str((await open_queue(client, guard, name, vhost)).value.remote.queue.queue_id) != queue_id:
+        message = f"nothing was changed, because queue {name!r} was created again since this message was listed"
+        raise CountedElsewhere(message, hint="list its messages again", code="INVALID_REQUEST")
+
+
 async def purge_queue(
     client: Client,
     guard: Guard,
@@ -89,8 +98,13 @@ async def purge_queue(
     """Drop messages that are ready; `retrying` and `delayed` are as in `queues.purge`. `Steps` find no delayed ones."""
     queue = await find_queue(client.activity, name, vhost, guard.timeout)
     if queue is not None and not is_work_queue(queue):
-        return Result(Purged(Taken(await _purge_amqp_queue(client, guard, queue, choice)), is_work_queue=False))
+        return await _purge_amqp_queue(client, guard, queue, choice)
     stored = stored_as(queue, name)
+    call = losses.purge_queue(stored, retrying=retrying, delayed=delayed)
+    if guard.confirm is not None and not guard.dry_run:
+        if choice.selects:
+            raise InvalidRequest("a confirmation is for a purge of all messages", hint="leave it or the filter out")
+        await check_losses(client, guard, call)
     if isinstance(choice, Steps):
         remote = await RemoteQueue.find(client._cluster, stored, Deadline(guard.timeout))
         request = pb.RedriveQueueRequest(queue=stored, single=True, discard=True)
@@ -111,19 +125,24 @@ async def purge_queue(
         taken = Taken(count, next(iter(notices), None))
     preview = None
     if guard.dry_run and not choice.selects and not taken.more:
-        preview = await check_losses(client, guard, losses.purge_queue(stored, retrying=retrying, delayed=delayed))
+        preview = await check_losses(client, guard, call)
     purged = Purged(taken)
-    names_messages = bool(choice.counted) if isinstance(choice, Steps) else choice.offsets is not None
-    if guard.dry_run or names_messages:
+    if isinstance(choice, Steps):
+        is_explained = guard.dry_run or bool(choice.counted)  # such a dry run counts what stays
+    else:
+        is_explained = choice.offsets is not None or (guard.dry_run and not choice.selects)
+    if is_explained:
         return Result(purged, preview)
     try:
-        staying = await _staying(client, guard, stored, selects=choice.selects, delayed=delayed)
+        staying = await _staying(client, guard, stored, selects=choice.selects, retrying=retrying, delayed=delayed)
     except QuorumlogError as error:  # the purge is done, and must not look as if it had failed
         return Result(purged, unknown=[{"what": f"which messages stay in {name}", "reason": error.message}])
     return Result(Purged(taken, staying=staying))
 
 
-async def _staying(client: Client, guard: Guard, name: str, *, selects: bool, delayed: bool) -> str | None:
+async def _staying(
+    client: Client, guard: Guard, name: str, *, selects: bool, retrying: bool, delayed: bool
+) -> str | None:
     """Only the queue itself is asked: its dead-letter queue may be hidden, or lack a leader."""
     deadline = Deadline(guard.timeout)
     stats = await (await RemoteQueue.find(client._cluster, name, deadline)).stats(deadline)
@@ -132,20 +151,26 @@ async def _staying(client: Client, guard: Guard, name: str, *, selects: bool, de
     if not selects and (leased_count or delayed_count):
         return f"{leased_count} leased and {delayed_count} delayed messages stay"
     if leased_count or (delayed_count and not delayed):
-        return "running and delayed messages stay even if they match"
+        kinds = "running" if delayed else "running and delayed" if retrying else "running, retrying and delayed"
+        return f"{kinds} messages stay even if they match"
     return None
 
 
-async def _purge_amqp_queue(client: Client, guard: Guard, queue: QueueActivity, choice: Choice | Steps) -> int:
+async def _purge_amqp_queue(
+    client: Client, guard: Guard, queue: QueueActivity, choice: Choice | Steps
+) -> Result[Purged]:
     if choice.selects:
         hint = "only a durable queue takes a filter or an offset"
         raise InvalidRequest(f"queue {queue.name!r} is transient or a stream", hint=hint, code="INVALID_REQUEST")
     if is_stream(queue):  # a node refuses too, but a dry run does not ask it
         message = f"queue {queue.name!r} is a stream, which cannot be purged"
         raise InvalidRequest(message, hint="limit it with a policy, or delete it", code="INVALID_REQUEST")
-    if guard.dry_run:
-        return queue.ready
-    return await client.amqp.purge_queue(queue.name, vhost=queue.vhost, timeout=guard.timeout)
+    count = queue.ready
+    ready = Loss(kind=Loss.JOBS, owner=Loss.QUEUE, name=queue.name, count=count, is_named=True)
+    preview = check_shown(guard, rows=[ready])
+    if not guard.dry_run:
+        count = await client.amqp.purge_queue(queue.name, vhost=queue.vhost, timeout=guard.timeout)
+    return Result(Purged(Taken(count), is_work_queue=False), preview)
 
 
 async def redrive_queue(

@@ -1,9 +1,10 @@
 """Redrives or purges in steps, for a caller that cannot wait for a whole search: count first, then take just those."""
 
 import math
-from collections.abc import AsyncGenerator
+from collections import Counter
+from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol
 
 from quorumlog.aio.queueing.erasure import erasure_notice
@@ -53,6 +54,8 @@ class Taken:
     """After a dry run in `Steps`: which they are."""
     more: bool = False
     """That dry run has stopped before the end of the queue, and below its limit."""
+    staying: Mapping[str, int] = field(default_factory=dict)
+    """How many matches that dry run has left out because they are "running" or "retrying"."""
 
 
 async def take_in_steps(
@@ -65,11 +68,15 @@ async def take_in_steps(
     spare_retrying: bool = False,
 ) -> Taken:
     """Count messages of `queue`, or do to them what `request` says."""
+    queue_id = str(queue.queue.queue_id)
+    given = Counted.parse(steps.counted, queue_id, queue.partitions) if steps.counted else None
+    if given is not None and given.with_retrying:
+        spare_retrying = False
     scan = Scan({}, None, guard.timeout, long=True)
     selection = Selection(queue, request, scan, None, spare_retrying=spare_retrying)
     await selection.check()
     walk = steps.walk
-    queue_id = str(queue.queue.queue_id)
+    staying = Counter[str]()
 
     async def count_step(counted: Counted) -> Counted:
         async with aclosing(walk.matches(queue)) as matches:
@@ -78,15 +85,16 @@ async def take_in_steps(
                     counted.add(record.partition, record.offset)
                     if counted.count >= limit:
                         break
+                elif request.discard and record.state:
+                    staying[record.state.status] += 1
         return counted
 
     if guard.dry_run:
-        counted = await count_step(Counted(queue_id))
+        counted = await count_step(Counted(queue_id, with_retrying=request.discard and not spare_retrying))
         while walk.more and counted.count < limit and not steps.is_one_step:
             await count_step(counted)
-        return Taken(counted.count, selection=counted, more=walk.more and counted.count < limit)
+        return Taken(counted.count, selection=counted, more=walk.more and counted.count < limit, staying=staying)
 
-    given = Counted.parse(steps.counted, queue_id, queue.partitions) if steps.counted else None
     # All ends first: a redriven message may die again into another partition.
     partitions = range(queue.partitions) if given is None else given.runs
     ends = {partition: await end_of(queue, partition, scan) for partition in partitions}

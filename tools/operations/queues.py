@@ -9,6 +9,7 @@ from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.managing import losses
 from quorumlog.aio.queueing.names import find_queue, is_work_queue, stored_as
 from quorumlog.aio.queueing.queue_calls import list_queues
+from quorumlog.core.arguments import require_queue_name
 from quorumlog.core.queues.settings import QueueChanges, QueueInfo
 from quorumlog.core.refusals import needing
 from quorumlog.errors import UnknownQueue
@@ -75,12 +76,15 @@ async def delete_queue(
     client: Client, guard: Guard, name: str, vhost: str | None, *, if_exists: bool = False
 ) -> Result[bool]:
     """Delete a queue of any kind, with its messages. The value says whether it existed."""
+    deadline = Deadline(guard.timeout)
     try:
         queue = await find_queue(client.activity, name, vhost, guard.timeout)
         if queue is None or is_work_queue(queue):
-            preview = await check_losses(client, guard, losses.delete_queue(stored_as(queue, name)))
+            with needing("delete"):  # with its id, a confirmation covers no later queue of this name
+                (stored,) = await list_queues(client._cluster, require_queue_name(stored_as(queue, name)), deadline)
+            preview = await check_losses(client, guard, losses.delete_queue(stored.name, stored.queue_id))
             if not guard.dry_run:
-                await client.queues.delete(stored_as(queue, name), timeout=guard.timeout)
+                await client.queues.delete(stored.name, timeout=guard.timeout)
         else:
             preview = await check_losses(client, guard, losses.delete_amqp_queue(queue.vhost, queue.name))
             if not guard.dry_run:

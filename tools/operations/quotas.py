@@ -5,7 +5,8 @@ from typing import Any
 
 from quorumlog.aio.client import Client
 from quorumlog.aio.managing.quotas import Amount, Quota
-from quorumlog.tools.operations.action import Guard, Result
+from quorumlog.core.refusals import needing
+from quorumlog.tools.operations.action import Guard, Result, check_shown
 from quorumlog.tools.operations.unknown_names import limit_remarks
 
 
@@ -19,12 +20,14 @@ async def set_quota(client: Client, guard: Guard, user: str | None, rates: Mappi
 async def delete_quota(
     client: Client, guard: Guard, user: str | None, rates: Collection[str] = ()
 ) -> Result[Quota | None]:
-    """Remove these rates of a user, or all. Only a dry run has a value: the present quota, if there is one."""
-    if guard.dry_run:
+    """Remove these rates of a user, or all. The value is the quota until then, if there was one."""
+    with needing("alter"):
         quotas = await client.quotas.list(timeout=guard.timeout)
-        return Result(next((quota for quota in quotas if quota.user == user), None))
-    await client.quotas.delete(user, *rates, timeout=guard.timeout)
-    return Result(None)
+    present = next((quota for quota in quotas if quota.user == user), None)
+    preview = check_shown(guard, present)
+    if not guard.dry_run:
+        await client.quotas.delete(user, *rates, timeout=guard.timeout)
+    return Result(present, preview, warnings=[] if present else ["there is no such quota, so nothing is removed"])
 
 
 async def set_limits(

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass
+from typing import cast
 
 from quorumlog.aio.admin import LEADERS_SECONDS
 from quorumlog.aio.client import Client
@@ -17,8 +18,8 @@ from quorumlog.core.handles import Handle
 from quorumlog.core.producer.send_plan import HeadersLike
 from quorumlog.errors import NotAuthorized, QuorumlogError, Retriable
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.records import Schedule
-from quorumlog.tools.operations.action import Guard, Result
+from quorumlog.records import ListedSchedule, Schedule
+from quorumlog.tools.operations.action import Guard, Result, check_shown
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +36,6 @@ class ScheduleDeletion:
 
     existed: bool
     schedule: Schedule | None
-    """Only a dry run tells."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,12 +131,15 @@ async def revise_schedule(
 
 
 async def delete_schedule(client: Client, guard: Guard, name: str, topic: str | None) -> Result[ScheduleDeletion]:
-    """Delete a schedule, if it exists."""
-    if guard.dry_run:
-        found = (await find_schedule(client, guard, name, topic)).value
-        return Result(ScheduleDeletion(existed=found is not None, schedule=found))
-    existed = await client.schedules.delete(name, topic, timeout=guard.timeout)
-    return Result(ScheduleDeletion(existed=existed, schedule=None))
+    """Delete a schedule, if it exists. A confirmation does not cover one that was put since."""
+    deadline = Deadline(guard.timeout)
+    found = await client.schedules._find(name, topic, deadline, required=False)
+    if not found:
+        return Result(ScheduleDeletion(existed=False, schedule=None))
+    preview = check_shown(guard, [(one.cron, one.zone, cast("ListedSchedule", one)._version) for one in found])
+    if not guard.dry_run:
+        await client.schedules._delete(found, deadline)
+    return Result(ScheduleDeletion(existed=True, schedule=found[0]), preview)
 
 
 async def cancel_delayed(

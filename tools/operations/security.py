@@ -12,7 +12,7 @@ from quorumlog.common.oidc.names import is_sign_on_name
 from quorumlog.core.refusals import needing
 from quorumlog.errors import InvalidRequest, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.tools.operations.action import Guard, Result
+from quorumlog.tools.operations.action import Guard, Result, check_shown
 from quorumlog.tools.operations.unknown_names import acl_remarks
 from quorumlog.tools.operations.user_activity import Running, running_as
 
@@ -90,8 +90,10 @@ async def delete_user(client: Client, guard: Guard, name: str, *, if_exists: boo
         return Result(UserDeletion(existed=False))
     rules = Rules(**security.deleted_with(state, name))
     found = await running_as(client, name, guard.timeout)
+    # Connections and sessions come and go, and must not keep a user from being deleted.
+    preview = check_shown(guard, (rules, sorted(one.text for one in found.value if one.kind in ("schedule", "route"))))
     if guard.dry_run:
-        return Result(UserDeletion(existed=True, rules=rules, running=found.value), unknown=found.unknown)
+        return Result(UserDeletion(existed=True, rules=rules, running=found.value), preview, unknown=found.unknown)
     request = pb.AlterSecurityRequest(delete_users=[name])
     response = await security.alter_security(client._cluster, request, guard.timeout)
     shown = {one.text for one in found.value}

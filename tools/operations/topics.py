@@ -126,15 +126,16 @@ def _check_serving_ends(altered: TopicDescription) -> None:
 
 async def delete_topic(client: Client, guard: Guard, name: str, *, if_exists: bool = False) -> Result[bool]:
     """Delete a topic with its records. The value says whether it existed."""
-    call = losses.delete_topic(name)
     try:
-        preview = await check_losses(client, guard, call)
+        with needing("delete"):  # with its id, a confirmation covers no later topic of this name
+            known = await client._cluster.topic(name, guard.timeout)
+        preview = await check_losses(client, guard, losses.delete_topic(name, known.topic_id))
         if not guard.dry_run:
             await client.topics.delete(name, timeout=guard.timeout)
     except UnknownTopic:
         if not if_exists:
             raise
-        return Result(False, Preview(call, []))
+        return Result(False, Preview(losses.delete_topic(name), []))
     return Result(True, preview)
 
 

@@ -37,8 +37,8 @@ async def ask_losses(cluster: Cluster, call: Call, timeout: float) -> list[pb.Lo
     return list(answer.losses)
 
 
-def delete_topic(name: str) -> Call:
-    return Call(delete_topic=pb.DeleteTopicRequest(name=name))
+def delete_topic(name: str, topic_id: bytes = b"") -> Call:
+    return Call(delete_topic=pb.DeleteTopicRequest(name=name, topic_id=topic_id))
 
 
 def alter_topic(name: str, configs: Mapping[str, str], reset: Sequence[str]) -> Call:
@@ -49,8 +49,8 @@ def delete_records(topic: str, before: Mapping[int, int]) -> Call:
     return Call(delete_records=Call.Offsets(topic=topic, by_partition=before))
 
 
-def delete_queue(name: str) -> Call:
-    return Call(delete_queue=pb.DeleteQueueRequest(name=require_queue_name(name)))
+def delete_queue(name: str, queue_id: int = 0) -> Call:
+    return Call(delete_queue=pb.DeleteQueueRequest(name=require_queue_name(name), queue_id=queue_id))
 
 
 def alter_queue(name: str, changes: QueueChanges) -> Call:

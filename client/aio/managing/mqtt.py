@@ -132,8 +132,19 @@ class Mqtt:
             user: who has published them; "" selects those for which that is unknown.
             limit: return only the first so many.
         """
-        request = ma.ListRetainedRequest(selector=_retained_selector(filter, user))
-        return list(map(_message_of, await self._list("ListRetained", request, "messages", limit, timeout)))
+        return list(map(message_of, await self._list_retained(filter, user, limit, timeout)))
+
+    async def _list_retained(
+        self, pattern: str | None, user: str | None, limit: int | None, timeout: Timeout
+    ) -> list[ma.RetainedInfo]:
+        request = ma.ListRetainedRequest(selector=_retained_selector(pattern, user))
+        return await self._list("ListRetained", request, "messages", limit, timeout)
+
+    async def _clear_listed(self, info: ma.RetainedInfo, timeout: Timeout) -> int:
+        """Clear one message, unless another has replaced it. Returns 1 or 0."""
+        crc = info.payload_crc if info.HasField("payload_crc") else None  # until 0.10: 0.8 lists none
+        selector = ma.RetainedSelector(filter=info.topic, user=info.user, payload_crc=crc)
+        return await self._count("ClearRetained", ma.ClearRetainedRequest(selector=selector), "cleared", timeout)
 
     async def clear_retained(
         self,
@@ -238,7 +249,7 @@ def _session_of(info: ma.SessionInfo) -> MqttSession:
     )
 
 
-def _message_of(info: ma.RetainedInfo) -> RetainedMessage:
+def message_of(info: ma.RetainedInfo) -> RetainedMessage:
     return RetainedMessage(
         topic=info.topic,
         user=info.user,

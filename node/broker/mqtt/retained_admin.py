@@ -7,7 +7,7 @@ from quorumlog.node.broker.mqtt.hub import Hub
 from quorumlog.node.broker.produce.exemptions import Exempt
 from quorumlog.node.broker.produce.internal_producer import InternalProducer
 from quorumlog.node.mqtt.messages import RETAIN_HEADER
-from quorumlog.node.mqtt.retained import SMALL_PAYLOAD_BYTES, Kept, message_of, payload_bytes_of
+from quorumlog.node.mqtt.retained import SMALL_PAYLOAD_BYTES, Kept, message_of, payload_bytes_of, payload_crc
 from quorumlog.node.util.tasks import Callback, check, pause, uninterrupted
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mqtt_admin_pb2 as ma
@@ -45,7 +45,8 @@ async def _select(hub: Hub, selector: ma.RetainedSelector, after: bytes, count_m
             continue
         message = message_of(kept)
         is_of_owner = owner is None or owner == message.owner
-        if is_of_owner and not message.has_expired(now_ms):
+        is_replaced = selector.HasField("payload_crc") and selector.payload_crc != payload_crc(kept)
+        if is_of_owner and not is_replaced and not message.has_expired(now_ms):
             found.append(kept)
             size_bytes += len(message.topic)
             if len(found) >= count_max or size_bytes >= PAGE_BYTES:
@@ -70,6 +71,7 @@ async def list_retained(hub: Hub, request: ma.ListRetainedRequest) -> ma.ListRet
             size_bytes=size_bytes,
             payload=payload,
             expires_ms=expires_ms,
+            payload_crc=payload_crc(kept),
         )
     return response
 
