@@ -1,21 +1,19 @@
 """Reads a queue from a cursor, within the bounds of one request."""
 
-import json
 import re
 from collections.abc import AsyncGenerator
-from contextlib import suppress
 from typing import Final
 
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.queueing.queue_calls import RemoteQueue
 from quorumlog.aio.queueing.search import PAGE_MESSAGES, records_of
 from quorumlog.common.text import folded
-from quorumlog.console.accounts import TIMEOUT
+from quorumlog.console.accounts import TIMEOUT, Account
 from quorumlog.console.arguments import OFFSET_MAX, Arguments, Json, whole_number
 from quorumlog.console.search import BYTES_MAX, RECORDS_MAX, SECONDS_MAX
 from quorumlog.console.viewing import View
-from quorumlog.proto.queue_headers import DEAD_PREFIX, DEAD_REASON
 from quorumlog.records import Record
+from quorumlog.tools.operations.messages.deaths import Death, Deaths
 
 GROUP_CHARACTERS: Final = 200
 _IDS: Final = re.compile(r"\b[0-9a-f]{8}(?:-?[0-9a-f]{4}){3,}\b|\b0x[0-9a-f]{6,}|\d{4,}", re.IGNORECASE)
@@ -24,7 +22,7 @@ _IDS: Final = re.compile(r"\b[0-9a-f]{8}(?:-?[0-9a-f]{4}){3,}\b|\b0x[0-9a-f]{6,}
 class QueueWalk:
     """A cursor is `partition:offset`. A count or download adds `:end`, so that it finishes while the queue grows."""
 
-    def __init__(self, view: View, arguments: Arguments, *, counting: bool) -> None:
+    def __init__(self, account: Account, view: View, arguments: Arguments, *, counting: bool) -> None:
         partition, _, rest = arguments.text("cursor", "0:0").partition(":")
         offset, _, end = rest.partition(":")
         self._partition = whole_number("a cursor's partition", partition)
@@ -33,6 +31,9 @@ class QueueWalk:
         self.more = True
         """Whether the queue may have further messages."""
         self.view = view
+        self._client = account.client
+        self._deaths: Deaths | None = None
+        """Set once `matches` has been given the queue."""
         self._counting = counting
         self._error = _first_line(arguments.text("error", ""))
         self._died_in = arguments.text("died_in", "")
@@ -49,10 +50,12 @@ class QueueWalk:
         last = self._scanned + RECORDS_MAX
         scanned_bytes = 0
         self._bound_reached = False
+        self._deaths = self._deaths or Deaths(self._client, queue.queue.name)
         self.more = self._partition < queue.partitions
         while self.more and not self._bound_reached:
             peeked = await queue.peek(self._partition, self._offset, page_size, Deadline(TIMEOUT))
             await self.view.prepare(records := records_of(queue.queue.topic, self._partition, peeked))
+            await self._deaths.prepare(records)
             if self._counting:
                 self._end = self._end or peeked.end_offset
             for record, appended_ms in zip(records, peeked.appended_ms, strict=True):
@@ -68,13 +71,18 @@ class QueueWalk:
             scanned_bytes += peeked.ByteSize()
             self._bound_reached = self._scanned >= last or scanned_bytes >= BYTES_MAX or bound.passed
 
+    def death_of(self, record: Record) -> Death | None:
+        """Return the death of a match, if it is a dead letter."""
+        assert self._deaths is not None
+        return self._deaths.of(record)
+
     def _in_group(self, record: Record) -> bool:
         if not (self._error or self._error_text or self._died_in):
             return True
-        if (death := death_of(record)) is None or self._died_in not in ("", death["queue"]):
+        if (death := self.death_of(record)) is None or self._died_in not in ("", death.queue):
             return False
         group = group_of(death)
-        return self._error in ("", group) and any(self._error_text in folded(one) for one in (group, death["error"]))
+        return self._error in ("", group) and any(self._error_text in folded(one) for one in (group, death.error))
 
     def progress(self) -> Json:
         """Return the keys that every response of a walk has."""
@@ -87,22 +95,9 @@ class QueueWalk:
         }
 
 
-def death_of(record: Record, truncate: int | None = None) -> Json | None:
-    """Return where and why a message died, if it has."""
-    headers = dict(record.headers)
-    if DEAD_REASON in headers:
-        names = ("queue", "reason", "attempts", "error")
-        return {name: (headers.get(DEAD_PREFIX + name) or b"")[:truncate].decode(errors="replace") for name in names}
-    with suppress(ValueError, LookupError, TypeError, RecursionError):  # any publisher can write this header
-        latest = json.loads(headers["x-death"] or b"")[0]
-        queue, reason, count = (str(latest[name])[:255] for name in ("queue", "reason", "count"))
-        return {"queue": queue, "reason": reason, "attempts": count, "error": "", "amqp": True}
-    return None
-
-
-def group_of(death: Json) -> str:
+def group_of(death: Death) -> str:
     """Return what the dead letters of one cause share. Ids become `#`; short numbers stay, as statuses do."""
-    return _first_line(death["error"]) or _first_line(death["reason"]) or "unknown"
+    return _first_line(death.error) or _first_line(death.reason) or "unknown"
 
 
 def _first_line(error: str) -> str:

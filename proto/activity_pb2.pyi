@@ -35,6 +35,7 @@ class ActivityRequest(_message.Message):
     WITHOUT_COUNTS_FIELD_NUMBER: _builtins.int
     HEALTH_FIELD_NUMBER: _builtins.int
     ALARMS_FIELD_NUMBER: _builtins.int
+    MQTT_FILTERS_FIELD_NUMBER: _builtins.int
     queues: _builtins.bool
     connections: _builtins.bool
     consumers: _builtins.bool
@@ -55,6 +56,8 @@ class ActivityRequest(_message.Message):
     health: _builtins.bool
     alarms: _builtins.bool
     """of `resources`, only the two alarms; the tag `management` is enough"""
+    mqtt_filters: _builtins.bool
+    """of the consumers, also MQTT's subscriptions that are not shared"""
     def __init__(
         self,
         *,
@@ -70,10 +73,11 @@ class ActivityRequest(_message.Message):
         without_counts: _builtins.bool = ...,
         health: _builtins.bool = ...,
         alarms: _builtins.bool = ...,
+        mqtt_filters: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_connection_id", b"_connection_id", "_group", b"_group", "_queue", b"_queue", "_vhost", b"_vhost", "connection_id", b"connection_id", "group", b"group", "queue", b"queue", "vhost", b"vhost"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_connection_id", b"_connection_id", "_group", b"_group", "_queue", b"_queue", "_vhost", b"_vhost", "alarms", b"alarms", "connection_id", b"connection_id", "connections", b"connections", "consumers", b"consumers", "group", b"group", "health", b"health", "jobs", b"jobs", "queue", b"queue", "queues", b"queues", "resources", b"resources", "vhost", b"vhost", "without_counts", b"without_counts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_connection_id", b"_connection_id", "_group", b"_group", "_queue", b"_queue", "_vhost", b"_vhost", "alarms", b"alarms", "connection_id", b"connection_id", "connections", b"connections", "consumers", b"consumers", "group", b"group", "health", b"health", "jobs", b"jobs", "mqtt_filters", b"mqtt_filters", "queue", b"queue", "queues", b"queues", "resources", b"resources", "vhost", b"vhost", "without_counts", b"without_counts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__connection_id: _TypeAlias = _typing.Literal["connection_id"]  # noqa: Y015
     _WhichOneofArgType__connection_id: _TypeAlias = _typing.Literal["_connection_id", b"_connection_id"]  # noqa: Y015

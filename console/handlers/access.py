@@ -68,8 +68,11 @@ async def delete_user(account: Account, arguments: Arguments, name: str) -> Json
 
 
 async def acls(account: Account, arguments: Arguments) -> Json:
-    """Return the ACLs."""
-    rows = [one._asdict() for one in await account.client.acls.list(timeout=TIMEOUT)]
+    """Return the ACLs, or those that name exactly one `principal`."""
+    principal = arguments.text("principal", "")
+    rows = [
+        one._asdict() for one in await account.client.acls.list(timeout=TIMEOUT) if principal in ("", one.principal)
+    ]
     enabled = await account.client.acls.enabled(timeout=TIMEOUT)
     page = arguments.page(rows, "principal", "name")
     shown = await labels(account.cluster, [one["principal"] for one in page["items"]], TIMEOUT)

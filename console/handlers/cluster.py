@@ -5,6 +5,7 @@ from dataclasses import asdict
 
 from quorumlog.console.accounts import TIMEOUT, Account
 from quorumlog.console.arguments import Arguments, Json, whole_number
+from quorumlog.console.handlers import queues
 from quorumlog.console.handlers.operating import guard_of
 from quorumlog.console.monitor import MonitorSnapshot
 from quorumlog.core.status import feature_level, moving_partitions
@@ -23,6 +24,7 @@ async def overview(account: Account, arguments: Arguments) -> Json:
     """Return the doctor's findings, the nodes, the moves in progress, and the points of the charts."""
     monitor = account.monitor
     snapshot = await (monitor.snapshot() if arguments.for_page else monitor.judged_snapshot())  # a page refreshes
+    queue_count = await queues.count_listed(account)
     view = snapshot.view
     answers = snapshot.sample.examination.answers.values()
     partition_counts = {row.topic: row.partitions for row in view.topics if not is_internal(row.topic)}
@@ -45,7 +47,7 @@ async def overview(account: Account, arguments: Arguments) -> Json:
             "topics": len(partition_counts),
             "partitions": sum(partition_counts.values()),
             "groups": len(view.groups) if view.has_all_groups else None,
-            "queues": len(view.queues),
+            "queues": queue_count,
         },
         "nodes": _nodes(snapshot),
         "moves": arguments.page(map(asdict, () if leader is None else moving_partitions(leader))),
@@ -83,8 +85,13 @@ async def partitions(account: Account, arguments: Arguments, name: str | None = 
     if name is not None and await account.monitor.view() is None:
         return {"nodes": [], "partitions": arguments.page(await _own_partitions(account, name)), "unknown": []}
     snapshot = await account.monitor.snapshot()
+    with_internal = not arguments.has("internal") or arguments.flag("internal")
     found = sorted(
-        (one for one in snapshot.sample.partitions.values() if name in (None, one.latest.topic)),
+        (
+            one
+            for one in snapshot.sample.partitions.values()
+            if name in (None, one.latest.topic) and (with_internal or not is_internal(one.latest.topic))
+        ),
         key=lambda one: (bool(one.leader), is_internal(one.latest.topic), one.latest.topic, one.latest.partition),
     )
     if name is not None and not found:

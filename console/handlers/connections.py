@@ -77,13 +77,15 @@ def _closed() -> HttpError:
 
 
 async def consumers(account: Account, arguments: Arguments) -> Json:
-    """Return the consumers of queues and the members of groups."""
+    """Return the consumers of queues, the members of groups, and MQTT's subscriptions."""
     return await consumers_of(account, arguments, arguments.text("queue", "") or None, arguments.vhost())
 
 
 async def consumers_of(account: Account, arguments: Arguments, queue: str | None, vhost: str | None) -> Json:
     """Return the consumers of a queue or virtual host, or all."""
-    answers, unknown = await _ask(account, consumers_request(queue, vhost), "the consumers")
+    request = consumers_request(queue, vhost)
+    request.mqtt_filters = True
+    answers, unknown = await _ask(account, request, "the consumers")
     return _consumer_lists(arguments, merge_consumers(answers)) | {"unknown": unknown}
 
 

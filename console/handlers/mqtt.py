@@ -9,7 +9,8 @@ from quorumlog.common.numbers import parse_positive_duration, parse_positive_per
 from quorumlog.console.accounts import TIMEOUT, Account
 from quorumlog.console.arguments import Arguments, Json
 from quorumlog.console.errors import invalid
-from quorumlog.console.handlers.operating import guard_of, preview_json, warnings_json, with_losses
+from quorumlog.console.handlers.operating import guard_of, preview_json, unknown_json, warnings_json, with_losses
+from quorumlog.errors import NotAuthorized, Retriable
 from quorumlog.proto.mqtt_admin_pb2 import RetainedInfo
 from quorumlog.proto.quotas import ANONYMOUS
 from quorumlog.tools.notation.mqtt import parse_user, payload_text, retained_json
@@ -22,6 +23,7 @@ from quorumlog.util.durations import Duration
 
 ROWS_MAX: Final = 2000
 """A list shows at most this many rows. Its conditions still search all sessions or messages."""
+_READERS_SECONDS: Final = 3.0
 
 
 def _user(arguments: Arguments) -> str | None:
@@ -77,6 +79,29 @@ async def sessions(account: Account, arguments: Arguments) -> Json:
     conditions = _session_conditions(arguments)
     found = await account.client.mqtt.sessions(**conditions, limit=_limit(arguments), timeout=TIMEOUT)
     return _first_rows(arguments, "sessions", list(map(_session_json, found)))
+
+
+async def readers(account: Account) -> tuple[list[Json], list[Json]]:
+    """Return the rows and the `unknown` that sessions add to the consumers of MQTT's log. Shared ones read queues."""
+    try:
+        found = await account.client.mqtt.sessions(limit=ROWS_MAX + 1, timeout=_READERS_SECONDS)
+    except (NotAuthorized, Retriable) as error:
+        return [], unknown_json([{"what": "the MQTT sessions", "reason": error.message}])
+    rows = [
+        {
+            "kind": "MQTT session",
+            "name": one.client_id,
+            "user": one.user or ANONYMOUS,
+            "vhost": None,
+            "members": int(one.online),
+            "lag": one.backlog,
+            "archiver": False,
+        }
+        for one in found[:ROWS_MAX]
+        if sum(name.startswith("$share/") for name in one.filters) < one.filter_count
+    ]
+    further = {"what": "further MQTT sessions", "reason": f"this list reads only the first {ROWS_MAX:,}"}
+    return rows, unknown_json([further] if len(found) > ROWS_MAX else [])
 
 
 async def end_sessions(account: Account, arguments: Arguments) -> Json:

@@ -27,7 +27,11 @@ async def page(account: Account, arguments: Arguments) -> Json:
     topology = await account.client.amqp.describe(timeout=TIMEOUT)
     uses = Counter((one.vhost, one.policy) for one in topology.queues)
     uses.update((one.vhost, one.policy) for one in topology.exchanges)
-    rows = (plain(one) | {"found": one} for one in topology.policies if arguments.vhost() in (None, one.vhost))
+    rows = (
+        plain(one) | {"found": one}
+        for one in topology.policies
+        if arguments.vhost() in (None, one.vhost) and arguments.text("policy", "") in ("", one.name)
+    )
     shown = arguments.page(rows, "name", "pattern", "vhost")
     for row in shown["items"]:
         policy = row.pop("found")

@@ -66,7 +66,7 @@ def _walk(account: Account, arguments: Arguments) -> QueueWalk | None:
         return None
     view = View(account, arguments)
     view.filter.refuse_empty()
-    return QueueWalk(view, arguments, counting=True)
+    return QueueWalk(account, view, arguments, counting=True)
 
 
 def _steps(arguments: Arguments, walk: QueueWalk) -> Steps:

@@ -12,11 +12,12 @@ from quorumlog.console.errors import invalid
 from quorumlog.console.handlers import schedules
 from quorumlog.console.handlers.messages import LIMIT_MAX, RESPONSE_BYTES
 from quorumlog.console.handlers.operating import guard_of
-from quorumlog.console.queue_walk import QueueWalk, death_of, group_of
+from quorumlog.console.queue_walk import QueueWalk, group_of
 from quorumlog.console.search import size_of
 from quorumlog.console.viewing import View
 from quorumlog.errors import NotAuthorized, QuorumlogError, Retriable, UnknownQueue
 from quorumlog.tools.notation.records import state_fields
+from quorumlog.tools.operations.messages.deaths import Death
 from quorumlog.tools.operations.queue_messages import OpenedQueue, open_dead_letters, open_queue
 
 GROUPS_MAX: Final = 1000
@@ -35,18 +36,26 @@ async def peek(account: Account, arguments: Arguments, name: str) -> Json:
 async def _peek(account: Account, arguments: Arguments, queue: RemoteQueue) -> Json:
     limit = arguments.number("limit", 1, LIMIT_MAX) or PAGE_ROWS
     view = View(account, arguments)
-    walk = QueueWalk(view, arguments, counting=arguments.has("download"))
+    walk = QueueWalk(account, view, arguments, counting=arguments.has("download"))
     records = []
     room = RESPONSE_BYTES
     async with aclosing(walk.matches(queue, LIMIT_MAX if walk.selects else limit)) as matches:
         async for record, appended_ms in matches:
-            death = (found := death_of(record, view.truncate)) and found | {"time_ms": appended_ms}
+            found = walk.death_of(record)
+            death = None if found is None else _death_json(found, view.truncate) | {"time_ms": appended_ms}
             records.append(view.record_json(record) | state_fields(record) | {"dead": death})
             room -= size_of(record)
             if len(records) == limit or room <= 0:
                 break
     page = {"records": records, **walk.progress()}
     return page if arguments.has("download") else _marked(page, queue_id=str(queue.queue.queue_id))
+
+
+def _death_json(death: Death, truncate: int | None) -> Json:
+    fields = {"queue": death.queue, "reason": death.reason, "attempts": death.attempts, "error": death.error}
+    if death.amqp_history:
+        return fields | {"amqp": True}
+    return {name: text[:truncate] for name, text in fields.items()}
 
 
 async def search(account: Account, arguments: Arguments, name: str) -> Json:
@@ -58,8 +67,8 @@ async def search(account: Account, arguments: Arguments, name: str) -> Json:
     own = queue.queue
     left_out = []
     if opened.has_dead_letter_exchange:
-        left_out.append("dead letters, which go to an exchange: search the queue that holds them")
-    if left_out or not own.policy.dead_letters:
+        left_out.append("dead letters that have gone to an exchange: search the queue that holds them")
+    if not own.policy.dead_letters:
         cursors[2] = _DONE
 
     async def unsettled() -> Json:
@@ -112,10 +121,10 @@ async def errors(account: Account, arguments: Arguments, name: str) -> Json:
     view = View(account, arguments)
     counts = Counter[tuple[str, str, bool]]()
     opened = await _open(account, arguments, name)
-    walk = QueueWalk(view, arguments, counting=True)
+    walk = QueueWalk(account, view, arguments, counting=True)
     async for record, _ in walk.matches(opened.remote):
-        if death := death_of(record):
-            counts[group_of(death), death["queue"][:255], "amqp" in death] += 1
+        if death := walk.death_of(record):
+            counts[group_of(death), death.queue[:255], bool(death.amqp_history)] += 1
     groups = [
         {"error": error, "died_in": origin, "amqp": amqp, "count": count}
         for (error, origin, amqp), count in counts.most_common(GROUPS_MAX)

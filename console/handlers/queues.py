@@ -1,7 +1,7 @@
 """Lists, creates, changes and deletes queues. A name is looked up as in `find_queue`."""
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
@@ -9,9 +9,7 @@ from typing import Any, Final, cast
 
 from quorumlog.aio.activity.types import QueueActivity
 from quorumlog.aio.managing.people import label_owners
-from quorumlog.aio.queueing.names import (
-    EXCHANGES_SECONDS,
-)
+from quorumlog.aio.queueing.names import EXCHANGES_SECONDS, unique_name
 from quorumlog.aio.queueing.shared_letters import sharers_of
 from quorumlog.common.text import first_few
 from quorumlog.console.accounts import TIMEOUT, Account
@@ -25,11 +23,13 @@ from quorumlog.core.queues.setting_kinds import COUNT, QUEUE, TAGS
 from quorumlog.core.queues.settings import SETTING_NAMES, SETTINGS, QueueChanges, info_of
 from quorumlog.errors import Retriable
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.tools.operations.messages.routes import Routes, dead_letter_route
 from quorumlog.tools.operations.queue_counts import CountedQueue, Watcher, describe_queue, list_queues
 from quorumlog.tools.operations.queues import alter_queue, create_queue, delete_queue, read_for_altering
 from quorumlog.util.clock import monotonic, wall_ms
 
 SETTING_PARAMETERS: Final = " ".join(SETTING_NAMES)
+_COUNTING_SECONDS: Final = 2.0
 _COUNTS: Final = ("ready", "leased", "delayed", "dead", "workers", "oldest_age")
 
 
@@ -55,12 +55,27 @@ def _features(queue: QueueActivity) -> list[str]:
     return [name for name, present in features.items() if present]
 
 
+def _with_rows(queues: Mapping[str, QueueActivity]) -> set[str]:
+    """As in `top`, a plain dead-letter queue appears as the `dead` count of its source, if it has only one."""
+    targets = {queue.dead_letters for queue in queues.values()} - sharers_of(queues).keys()
+    return {
+        name for name, one in queues.items() if name not in targets or one.amqp or one.consumers or one.dead_letters
+    }
+
+
+async def count_listed(account: Account) -> int | None:
+    """Return how many rows `list_all` has; None if the cluster does not tell at once."""
+    with suppress(Retriable):
+        queues = await account.client.activity.queues(timeout=_COUNTING_SECONDS)
+        return len(_with_rows({unique_name(queue): queue for queue in queues}))
+    return None
+
+
 async def list_all(account: Account, arguments: Arguments) -> Json:
     """Return the queues. Counts are null where they cannot be had, as for a queue without a leader."""
     listed = (await list_queues(account.client, guard_of(arguments), watching=_watcher(account))).value
     queues = {counted.fields["name"]: counted.activity for counted in listed if counted.activity}
-    # As in `top`, a plain dead-letter queue appears as the `dead` count of its source, if it has only one.
-    targets = {queue.dead_letters for queue in queues.values()} - sharers_of(queues).keys()
+    with_rows = _with_rows(queues)
     lost = await _without_dead_letter_exchange(account, queues.values())
     rows = (
         {
@@ -80,7 +95,7 @@ async def list_all(account: Account, arguments: Arguments) -> Json:
         for counted in listed
         if (queue := counted.activity)
         and arguments.vhost() in (None, queue.vhost)
-        and (counted.fields["name"] not in targets or queue.amqp or queue.consumers or queue.dead_letters)
+        and counted.fields["name"] in with_rows
     )
     page = arguments.page(rows, "name", "queue", "vhost")
     vhosts = sorted({"/", *(queue.vhost for queue in queues.values())})
@@ -135,6 +150,7 @@ async def describe(account: Account, arguments: Arguments, name: str) -> Json:
         **_rates(account, queue),
         "consumers": queue.consumers if queue and queue.complete else counted.fields["workers"],
         "features": _features(queue) if queue else [],
+        "dying": queue.dying if queue and queue.complete else None,
         "nodes": queue.nodes if queue else [],
         "keeps_exhausted": queue is not None and queue.keeps_exhausted,
         "amqp": amqp.plain(queue.amqp) if queue and queue.amqp else None,
@@ -156,15 +172,13 @@ async def page(account: Account, arguments: Arguments, name: str) -> Json:
     elif tab == "job":
         result |= await jobs.tab(account, arguments, result["name"])
     elif tab == "bindings" or (tab == "dead" and result["amqp"]):
-        found_here = (
-            one for one in (await account.client.amqp.describe(timeout=TIMEOUT)).bindings if one.vhost == vhost
-        )
+        topology = await account.client.amqp.describe(timeout=TIMEOUT)
         if tab == "dead":
-            chosen = [
-                one for one in found_here if one.source == result["amqp"]["arguments"].get("x-dead-letter-exchange")
-            ]
+            route = dead_letter_route(result["amqp"]["arguments"])
+            chosen = Routes(topology, vhost).bindings_for(*route) if route else []
         else:
-            chosen = [one for one in found_here if (one.destination_type, one.destination) == ("queue", name)]
+            own = vhost, "queue", name
+            chosen = [one for one in topology.bindings if (one.vhost, one.destination_type, one.destination) == own]
         result["bindings"] = arguments.page(map(amqp.binding_json, chosen))
         await label_owners(account.cluster, result["bindings"]["items"], TIMEOUT)
     return result

@@ -1,13 +1,13 @@
 """Cron schedules and delayed messages."""
 
 import asyncio
-from base64 import b64encode
 from functools import partial
 
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.managing.people import label_owners
 from quorumlog.aio.queueing.delayed import Place, search_delayed
 from quorumlog.aio.queueing.scan import WITHHELD, Scan
+from quorumlog.aio.queueing.search import record_of
 from quorumlog.aio.schedules import CONCURRENT_CALLS
 from quorumlog.common.text import first_few
 from quorumlog.console.accounts import TIMEOUT, Account
@@ -25,7 +25,8 @@ from quorumlog.errors import NotAuthorized
 from quorumlog.records import Record, Schedule
 from quorumlog.tools.diagnosis.partitions import Partition
 from quorumlog.tools.notation.descriptions import delayed_json, schedule_json
-from quorumlog.tools.notation.text import as_text, shortened
+from quorumlog.tools.notation.records import content_fields
+from quorumlog.tools.notation.text import shortened
 from quorumlog.tools.operations.action import Guard, Result
 from quorumlog.tools.operations.queue_names import topic_named
 from quorumlog.tools.operations.schedules import (
@@ -36,7 +37,7 @@ from quorumlog.tools.operations.schedules import (
     find_schedule,
     put_schedule,
     read_schedule,
-    readable_value,
+    readable_record,
     revise_schedule,
     schedules_in,
 )
@@ -45,7 +46,7 @@ SEARCH_PAGE_MAX = 250
 
 
 async def list_all(account: Account, arguments: Arguments) -> Json:
-    """Return the cron schedules of the topics that the user may describe, each with the start of its value."""
+    """Return the cron schedules of the topics that the user may describe, each with the start of its record."""
     # Asking a partition wakes its Raft group, so the status is used to leave out those without schedules.
     account.monitor.invalidate()
     try:
@@ -66,15 +67,17 @@ async def list_all(account: Account, arguments: Arguments) -> Json:
     unknown = account.monitor.answers.unknown("schedules", missing, what, "no leader answers")
     queues = await queues_by_topic(account) if found else {}
     page = arguments.page(
-        (_listed(one, queues.get(one.topic)) for one in sorted(found)), "name", "topic", "display_name"
+        (_listed(one, queues.get(one.topic)) for one in sorted(found)), "name", "topic", "display_name", "vhost"
     )
     rows = [(row, row.pop("found")) for row in page["items"]]
 
     async def preview() -> None:
         while rows and not deadline.passed:
             row, schedule = rows.pop()
-            if (value := await readable_value(account.client, schedule, deadline)) is not None:
-                row["preview"] = shortened(value)
+            if (record := await readable_record(account.client, schedule, deadline)) is not None:
+                row["preview"] = shortened(record.value)
+                row["key_preview"] = shortened(record.key) if record.HasField("key") else None
+                row["header_previews"] = [f"{one.name:.200}={shortened(one.value)}" for one in record.headers]
 
     await asyncio.gather(*(preview() for _ in range(CONCURRENT_CALLS)))
     await label_owners(account.cluster, page["items"], TIMEOUT)
@@ -82,8 +85,14 @@ async def list_all(account: Account, arguments: Arguments) -> Json:
 
 
 def _listed(schedule: Schedule, queue: Json | None) -> Json:
-    display_name = queue["name"] if queue else schedule.topic
-    return schedule_json(schedule) | {"display_name": display_name, "preview": None, "found": schedule}
+    return schedule_json(schedule) | {
+        "display_name": queue["name"] if queue else schedule.topic,
+        "vhost": queue["vhost"] if queue else None,
+        "preview": None,
+        "key_preview": None,
+        "header_previews": [],
+        "found": schedule,
+    }
 
 
 def _missing_partitions(account: Account, snapshot: MonitorSnapshot, partitions: list[Partition]) -> list[str]:
@@ -132,14 +141,12 @@ async def _read(account: Account, topic: str, name: str) -> StoredSchedule:
 
 
 def _stored_json(stored: StoredSchedule) -> Json:
-    value = stored.record.value if stored.record.HasField("value") else None
-    text = None if value is None else as_text(value)
-    encoded = b64encode(value).decode() if value is not None and text is None else None
-    return schedule_json(stored.schedule) | {"value": text, "value_base64": encoded}
+    content = content_fields(record_of(stored.schedule.topic, stored.schedule.partition, stored.record))
+    return schedule_json(stored.schedule) | dict.fromkeys(("value", "value_base64", "key", "key_base64")) | content
 
 
 async def describe(account: Account, _: Arguments, topic: str, name: str) -> Json:
-    """Return a schedule with its whole value."""
+    """Return a schedule with its whole record."""
     return _stored_json(await _read(account, topic, name))
 
 
@@ -188,8 +195,8 @@ async def delete(account: Account, arguments: Arguments, topic: str, name: str) 
         return {"deleted": result.value.existed}
     if schedule is None:
         return {"deleted": False, "dry_run": True, "found": False, "schedule": None}
-    value = await readable_value(account.client, schedule, Deadline(TIMEOUT))
-    row = {"rule": schedule.cron, "zone": schedule.zone, "sends": None if value is None else shortened(value)}
+    record = await readable_record(account.client, schedule, Deadline(TIMEOUT))
+    row = {"rule": schedule.cron, "zone": schedule.zone, "sends": None if record is None else shortened(record.value)}
     return {"deleted": False, "schedule": schedule_json(schedule), "changes": [row]} | preview_json(guard, result)
 
 

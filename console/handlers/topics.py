@@ -11,11 +11,13 @@ from quorumlog.common.text import first_few
 from quorumlog.console.accounts import TIMEOUT, Account
 from quorumlog.console.arguments import Arguments, Json
 from quorumlog.console.errors import invalid
+from quorumlog.console.handlers import mqtt
 from quorumlog.console.handlers.groups import standings_of
 from quorumlog.console.handlers.operating import guard_of, preview_json, warnings_json
 from quorumlog.console.handlers.topic_settings import given_configs
 from quorumlog.errors import NotAuthorized, Retriable
 from quorumlog.proto import activity_pb2 as ap
+from quorumlog.proto.names import MQTT_MESSAGES
 from quorumlog.records import TopicPartition
 from quorumlog.tools.diagnosis.consumers import first_readable
 from quorumlog.tools.diagnosis.sample import Sample
@@ -127,7 +129,7 @@ async def summary(account: Account, _: Arguments, name: str) -> Json:
 
 
 async def consumers(account: Account, arguments: Arguments, name: str) -> Json:
-    """Return the groups and queues that read a topic, and those for which it keeps overdue records."""
+    """Return the groups, queues and MQTT sessions that read a topic, and for whom it keeps overdue records."""
     client = account.client
     rows = []
     is_sampled = True
@@ -166,6 +168,10 @@ async def consumers(account: Account, arguments: Arguments, name: str) -> Json:
         for one in await client.activity.queues(timeout=TIMEOUT)
         if one.topic == name
     ]
+    if name == MQTT_MESSAGES:
+        sessions, unseen = await mqtt.readers(account)
+        rows += sessions
+        unknown += unseen
     held = await client.topics.holders(name, timeout=TIMEOUT)
     numbers = first_few([str(one) for one in held.unknown_partitions])
     what = f"who holds overdue records in partition {numbers}"

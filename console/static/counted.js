@@ -3,7 +3,7 @@ import { $, api, count } from "./common.js";
 import { ASKED_AGAIN, ask, toast } from "./dialogs.js";
 import { visible } from "./formats.js";
 
-const FILTERS = ["key", "header", "field", "text", "error", "error_text"];
+const FILTERS = ["key", "header", "field", "text", "error", "error_text", "died_in"];
 const LISTED_PER_STEP = 200;
 
 /** Counts in steps while the question is open, and then lets it be confirmed. */
@@ -28,7 +28,7 @@ async function countAll(url, fields, { counted, confirm, consequence }, state) {
     sums.retrying && `Left out because they wait for a retry: ${count(sums.retrying)}. To drop those, use Remove in their rows, or quorumlog queue purge --retrying.`,
     ...(page.effects ?? []),
     state.total && consequence,
-    state.total && fields.to && !fields.died_in && `They go to ${fields.to}.`,
+    state.total && fields.to && fields.to !== fields.died_in && `They go to ${fields.to}.`,
     state.total && page.selection && "Messages that arrive from now on are left alone.",
   ];
   const question = confirm.replace("{count}", count(state.total)).replace("{s}", state.total === 1 ? "" : "s");

@@ -9,7 +9,7 @@ let current;
 
 function groupRow({ error, died_in, amqp, count: size }, url) {
   const show = tool("Show", () => {
-    Object.assign($("#search").elements.error, { value: error, disabled: false });
+    for (const [name, value] of Object.entries({ error, died_in })) Object.assign($("#search").elements[name], { value, disabled: false });
     $("#search").requestSubmit();
   });
   const retry = action("Retry group", "", {

@@ -62,9 +62,6 @@ function cause({ dead, partition, offset, queue_id }, url) {
   ];
 }
 
-/** A message that is back in the queue where it died is a job again. */
-export const isDead = ({ dead, state }, queue) => Boolean(dead) && (state === "dead" || dead.queue !== queue);
-
 function standing({ state, attempt, next_try_ms, holder, last_error, handle, partition, offset, queue_id }, url) {
   const remove = action("Remove", "danger", {
     api: `POST ${url}/purge`,
@@ -141,7 +138,7 @@ function details(record) {
 }
 
 /** `whole` fetches what a preview leaves out. */
-export function row(record, { url, queue }, whole) {
+export function row(record, url, whole) {
   const summary = element(
     "summary",
     "columns",
@@ -152,7 +149,7 @@ export function row(record, { url, queue }, whole) {
     element("span", "mono", preview(record)),
     element("span", "number muted", size(record.value_bytes)),
   );
-  const dead = isDead(record, queue);
+  const { dead } = record;
   if (dead) summary.append(...cause(record, url));
   if (record.state && !(dead && ["dead", "waiting"].includes(record.state))) summary.append(...standing(record, url));
   if (record.latest) summary.append(element("span", "latest", element("span", "badge accent", "latest of its key")));

@@ -4,7 +4,7 @@ import { hideGroups, showGroups } from "./error_groups.js";
 import { localTime, quoted } from "./formats.js";
 import { fieldsOf, showPosition } from "./forms.js";
 import { withLabels } from "./labels.js";
-import { isDead, row, tool } from "./record.js";
+import { row, tool } from "./record.js";
 
 const PREVIEW_BYTES = 200;
 const PAGE_ROWS = 50;
@@ -13,13 +13,13 @@ const EMPTY_LIST_MS = 2000;
 const TAIL_MS = 1000;
 const TAIL_MS_PER_PARTITION = 5;
 
-const { url, kind, queue, cleanup } = $("#records")?.dataset ?? {};
+const { url, kind, cleanup } = $("#records")?.dataset ?? {};
 const form = $("#search");
 const base = url?.replace(/\/\w+$/, "");
 const get = (from, query) => api("GET", `${from}?${new URLSearchParams(query)}`);
 const holderOf = (record) => (record.queue ? `/api/queues/${encodeURIComponent(record.queue)}` : base);
 const idOf = (record) => `${record.topic} ${placeOf(record)}`;
-const rowOf = (record) => row(record, { url: holderOf(record), queue }, whole);
+const rowOf = (record) => row(record, holderOf(record), whole);
 const placeOf = (record) => record.cursor ?? `${record.partition}:${record.offset}`;
 const fromScratch = () => ({ similarKeys: new Set(), cursor: "", older: new Map(), scanned: 0, skipped: 0, dropped: 0, unreadable: 0 });
 const shown = () => Array.from($("#rows").children, (one) => one.record);
@@ -75,7 +75,7 @@ function show(result, older) {
   if (!known.size) search.firstRowMs = Date.now();
   if (onTop && result.records.length) for (const mark of rows.querySelectorAll(".latest")) mark.remove();
   rows[onTop ? "prepend" : "append"](...result.records.filter((one) => !known.has(idOf(one))).map(rowOf));
-  if (result.records.some((one) => one.state !== "dead" && isDead(one, queue))) {
+  if (result.records.some((one) => one.state !== "dead" && one.dead)) {
     form.elements.error_text.disabled = false;
     showGroups(base, search.query);
   }
@@ -164,7 +164,7 @@ async function showLatest() {
 
 function restart(cursor = "") {
   const query = (form.applied = fieldsOf(form));
-  const everywhere = kind === "queue" && Object.keys(query).length && !query.error && !query.error_text && !cursor;
+  const everywhere = kind === "queue" && Object.keys(query).length && !query.error && !query.error_text && !query.died_in && !cursor;
   hideGroups();
   search = { query, url: everywhere ? `${base}/search` : url, gaps: {}, ...fromScratch(), cursor };
   $("#download").href = located(`${search.url}?${new URLSearchParams({ ...query, download: "jsonl" })}`);
@@ -190,7 +190,7 @@ function onChanged({ detail: source }) {
 async function watchEmpty() {
   for (;;) {
     await sleep(EMPTY_LIST_MS);
-    if (isWatched() && !shown().length && !Object.keys(search.query).length) {
+    if (isWatched() && !shown().length && Object.keys(search.query).every((name) => name === "died_in")) {
       search.cursor = "";
       await load();
     }
@@ -215,9 +215,9 @@ export function showRecords() {
   document.addEventListener("changed", onChanged);
   // The search is kept in the address, so that it can be shared.
   const query = new URLSearchParams(location.search);
-  for (const input of form.elements) if (query.has(input.name)) input.value = query.get(input.name);
+  for (const input of form.elements) if (query.has(input.name) && !input.readOnly) input.value = query.get(input.name);
   if (kind === "queue") {
-    form.elements.error.disabled = !query.get("error");
+    for (const input of [form.elements.error, form.elements.died_in]) input.disabled = !input.value;
     form.elements.error_text.disabled = !query.get("error_text") && query.get("tab") !== "dead";
   }
   form.querySelectorAll("[data-position]").forEach(showPosition);

@@ -111,6 +111,8 @@ def test_queues_that_share_dead_letters_count_their_own(browser, visit, client, 
     assert {one["name"]: one["dead"] for one in program.json("queue", "list")}["bills"] == 3
     visit("/queues/mails?tab=dead")
     browser.find(".stat", "Dead1")
+    browser.find("#progress", "1 shown")
+    visit("/queues/bills?tab=dead")
     browser.fill("#search", error_text="timeOUT\n")
     browser.find("#progress", "2 shown")
     browser.click("#groups tr:last-child button", "Show")

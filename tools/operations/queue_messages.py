@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from quorumlog.aio.activity.types import QueueActivity
 from quorumlog.aio.client import Client
@@ -187,6 +187,8 @@ async def redrive_queue(
     """Move a queue's dead letters back into it, or copy them `to` a queue or topic. `Steps` take no `rate`."""
     queue = await find_queue(client.activity, name, vhost, guard.timeout)
     stored = stored_as(queue, name)
+    if isinstance(choice, Steps) and choice.died_in == stored:  # a redrive takes only the queue's own letters anyway
+        choice = replace(choice, died_in="")
     if to:
         # A queue without dead letters of its own holds those of a dead-letter exchange.
         is_holder = (queue is not None and not queue.dead_letters) or (

@@ -101,11 +101,10 @@ async def schedules_in(
     return found, silent
 
 
-async def readable_value(client: Client, schedule: Schedule, deadline: Deadline) -> bytes | None:
-    """Return the value that a schedule sends; None if the user may not read it, or its leader does not answer."""
+async def readable_record(client: Client, schedule: Schedule, deadline: Deadline) -> pb.Record | None:
+    """Return the record that a schedule sends; None if the user may not read it, or its leader does not answer."""
     with suppress(QuorumlogError):
-        if (record := await client.schedules._record(schedule, deadline)) is not None:
-            return record.value
+        return await client.schedules._record(schedule, deadline)
     return None
 
 

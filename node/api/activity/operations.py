@@ -181,7 +181,8 @@ class _Listing:
             return False
         if consumer.queue:
             return self._lists_queue((consumer.vhost, consumer.queue))
-        if connection.protocol == "mqtt":  # a filter reads no queue or group, so only its connection shows it
-            return self._request.HasField("connection_id") and _is_visible(self._api, self._context, connection)
         whole = self._only is None and not self._request.HasField("vhost")
+        if connection.protocol == "mqtt":  # a filter reads no queue or group, so it is as visible as its connection
+            is_wanted = self._request.HasField("connection_id") or (whole and self._request.mqtt_filters)
+            return is_wanted and _is_visible(self._api, self._context, connection)
         return whole and self._api.access.allows(self._context, "describe_group", consumer.group)

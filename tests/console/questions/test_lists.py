@@ -1,0 +1,118 @@
+"""A link opens the rows that it has counted, and a message goes where its form says."""
+
+import pika
+import pytest
+
+from quorumlog.common.acls import Acl
+from tests.harness.waiting import until
+from tests.node.mqtt.clients import Device
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+
+def test_a_list_is_what_its_link_said(cluster, browser, visit, client, http):
+    _acls_of_one_user(browser, visit, client)
+    _letters_in_a_shared_queue(browser, visit, client)
+    client.amqp.create_vhost("lists")
+    with pika.BlockingConnection(pika.URLParameters(f"{cluster.amqp_urls[0]}lists?heartbeat=0")) as connection:
+        channel = connection.channel()
+        channel.confirm_delivery()
+        _letters_from_before_an_exchange(browser, visit, client, channel)
+        _a_job_in_a_retry_loop(browser, visit, client, channel)
+    _mqtt_consumers(cluster, browser, visit)
+    _schedules_of_two_virtual_hosts(browser, visit, client, http)
+
+
+def _acls_of_one_user(browser, visit, client):
+    for user in "lena", "lena2":
+        client.users.create(user, "s3cret")
+    client.acls.add([Acl("lena", "read", "topic", "maps"), Acl("lena2", "read", "topic", "lena.maps")])
+    visit("/users?q=lena")
+    browser.click("td a", "1 ACL")
+    browser.find("p", "Only the ACLs of lena.")
+    browser.fill("header", q="maps\n")
+    browser.find("a[href='?q=maps']", "Show all")
+    assert browser.texts("td b") == ["lena"]
+
+
+def _letters_in_a_shared_queue(browser, visit, client):
+    client.queues.create("undelivered")
+    with client.producer() as producer:
+        for name in "letters", "letters2":
+            client.queues.create(name, dead_letters="undelivered")
+            producer.send(name, f"from {name}.")
+            with client.worker(name) as worker:
+                worker.get(timeout=30).reject("no address")
+    until(lambda: len(client.queues.peek("undelivered")) == 2, "both are dead")
+    visit("/queues/undelivered")
+    browser.click("#groups tr:last-child button", "Show")
+    browser.find("#progress", "1 shown")
+    visit("/queues?q=letters")
+    browser.click("a.badge[href^='/queues/letters?']", "1")
+    browser.find("#rows", "from letters.")
+    browser.find("#progress", "1 shown")
+    browser.click("button", "Purge dead letters")
+    browser.find("#question", "1 message")
+    browser.confirm("purged: 1")
+    assert [one.value for one in client.queues.peek("undelivered")] == [b"from letters2."]
+
+
+def _reject(channel, queue, *, requeue):
+    method = until(lambda: channel.basic_get(queue)[0], f"{queue} has a message")
+    channel.basic_reject(method.delivery_tag, requeue=requeue)
+
+
+def _letters_from_before_an_exchange(browser, visit, client, channel):
+    channel.queue_declare("fragile", durable=True, arguments={"x-queue-type": "quorum", "x-delivery-limit": 0})
+    channel.basic_publish("", "fragile", b"poison")
+    _reject(channel, "fragile", requeue=True)
+    holder = until(lambda: client.activity.queues("fragile", vhost="lists")[0].dead_letters, "it keeps the letter")
+    until(lambda: client.queues.peek(holder), "the letter has arrived")
+    client.amqp.set_policy("fragile", "^fragile$", {"dead-letter-exchange": "amq.fanout"}, vhost="lists")
+    visit("/queues?vhost=lists")
+    browser.click("a.badge", "1")
+    browser.find("#live a", "amq.fanout")
+    browser.find("#rows", "poison")
+    browser.submit("Redrive dead letters")
+    browser.find("#question", "1 dead letter")
+    browser.confirm("redriven: 1")
+
+
+def _a_job_in_a_retry_loop(browser, visit, client, channel):
+    def to(queue):
+        return {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": queue}
+
+    channel.queue_declare("work", durable=True, arguments=to("wait"))
+    channel.queue_declare("wait", durable=True, arguments=to("work") | {"x-message-ttl": 3_600_000})
+    channel.basic_publish("", "work", b"again")
+    _reject(channel, "work", requeue=False)
+    visit("/queues/wait?vhost=lists")
+    browser.find("#rows .badge", "waiting")
+    assert browser.texts("#rows .badge.bad, #groups td") == []
+
+
+def _mqtt_consumers(cluster, browser, visit):
+    with Device("lamp").open(cluster.mqtt_addresses[0]) as lamp, Device("lamp2").open(cluster.mqtt_addresses[0]) as two:
+        lamp.listen("lights/+")
+        two.listen("lights/2")
+        visit("/consumers?q=lamp")
+        browser.find("td code", "lights/+")
+        visit("/topics/mqtt/consumers")
+        browser.click("td a[href$='=lamp']")
+        browser.find("h1", "MQTT sessions")
+        assert browser.texts("td b") == ["lamp"]
+
+
+def _schedules_of_two_virtual_hosts(browser, visit, client, http):
+    for vhost in "lists", "lists2":
+        client.amqp.create_vhost(vhost)
+        client.amqp.declare_queue("digests", vhost=vhost)
+        record = {"value": "run", "key": f"key of {vhost}.", "headers": {"tenant": vhost}}
+        http("POST /api/schedules", {"name": "digest", "topic": "digests", "vhost": vhost, "cron": "@yearly"} | record)
+    visit("/schedules?q=lists2")
+    row = browser.find("tbody").text
+    assert all(part in row for part in ("in lists2", "key of lists2.", "tenant=lists2"))
+    browser.click("td button", "Delete")
+    browser.find("#question", "virtual host lists2")
+    browser.confirm("deleted")
+    assert [one["vhost"] for one in http("GET /api/schedules?q=digest")["schedules"]["items"]] == ["lists"]
