@@ -4,6 +4,7 @@ import re
 from typing import Final
 
 from quorumlog.errors import Fatal
+from quorumlog.proto import client_pb2 as pb
 
 OLDEST_RELEASE: Final = (0, 8)  # until 0.10
 OLDEST_LEVEL: Final = 14  # until 0.10
@@ -27,11 +28,17 @@ def check_release(address: str, version: str) -> None:
         )
 
 
-def check_knows_remember(address: str, version: str) -> None:  # until 0.10
-    """Raise Fatal for a node of 0.8, which would create a queue that runs every repeat. Later ones check the level."""
-    if version and _numbers_of(version) < (0, 9):
+def check_knows_settings(policy: pb.QueuePolicy, address: str, version: str) -> None:  # until 0.10
+    """Raise Fatal if a node of 0.8 would ignore a queue's setting. Later nodes check the feature level themselves."""
+    added = {
+        "remember": policy.remember_ms,
+        "fair_by": policy.fair_by_key,
+        "max_running_per_key": policy.max_running_per_key,
+    }
+    setting = next((name for name, value in added.items() if value), None)
+    if setting and version and _numbers_of(version) < (0, 9):
         raise Fatal(
-            f"remember needs release 0.9, but the node at {address} runs {version[:40]}",
+            f"{setting} needs release 0.9, but the node at {address} runs {version[:40]}",
             hint="upgrade all nodes, and then run quorumlog cluster upgrade",
             code="UNSUPPORTED_VERSION",
         )

@@ -38,7 +38,9 @@ QUEUE_KEYS: Final = (
     *("dead-letter-exchange", "dead-letter-routing-key", "dead-letter-strategy"),
 )
 """Policy keys that stand for the queue argument with `x-` in front."""
-LIMIT_KEYS: Final = ("rate", "max-running")
+FAIR_KEYS: Final = ("fair-by", "max-running-per-key")
+"""The `LIMIT_KEYS` that have no effect on a transient queue."""
+LIMIT_KEYS: Final = ("rate", "max-running", *FAIR_KEYS)
 """Policy keys that RabbitMQ lacks. They show as arguments with `x-` in front, but a declaration cannot set them."""
 _STREAM_TUNING: Final = ("stream-max-segment-size-bytes", "stream-filter-size-bytes", "initial-cluster-size")
 STREAM_ONLY_KEYS: Final = ("max-age", *_STREAM_TUNING)
@@ -61,6 +63,7 @@ _NUMBERS: Final = {
     "x-max-priority": (0, PRIORITY_MAX),
     "x-delivery-limit": (-(2**31), 2**31 - 1),
 }
+_POLICY_NUMBERS: Final = {"x-max-running": (0, 2**31 - 1), "x-max-running-per-key": (1, 2**31 - 1)}
 _CHOICES: Final = {
     "x-overflow": ("drop-head", "reject-publish", "reject-publish-dlx"),
     STRATEGY: ("at-most-once", "at-least-once"),
@@ -177,6 +180,8 @@ def check_policy_definition(definition: Mapping[str, object]) -> None:
             raise ValueError(f"{key!r:.60} is not a policy key: {fix}")
         if key not in IGNORED_KEYS:
             _check_value(key if key == ALTERNATE else f"x-{key}", value, f"policy key {key!r}")
+    if "max-running-per-key" in definition and "fair-by" not in definition:
+        raise ValueError('max-running-per-key needs a fair queue: add "fair-by": "key"')
 
 
 def _check_value(name: str, value: object, what: str) -> None:
@@ -184,8 +189,10 @@ def _check_value(name: str, value: object, what: str) -> None:
         valid, wanted = per_second(value) > 0, RATE_FORM
     elif name == "x-max-age":
         valid, wanted = age_ms(value) > 0, AGE_FORM
-    elif name in _NUMBERS or name == "x-max-running":
-        low, high = _NUMBERS.get(name, (0, 2**31 - 1))
+    elif name == "x-fair-by":
+        valid, wanted = value == "key", '"key"'
+    elif bounds := _NUMBERS.get(name) or _POLICY_NUMBERS.get(name):
+        low, high = bounds
         valid, wanted = type(value) is int and low <= value <= high, f"an integer from {low} to {high}"
     elif name in _CHOICES:
         valid = isinstance(value, str | bool) and value in _CHOICES[name]

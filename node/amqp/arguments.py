@@ -81,4 +81,6 @@ def policy_of(queue: pb.AmqpQueue) -> pb.QueuePolicy:
         max_priority=arguments.get("x-max-priority", 0),
         rate=arguments.get("x-rate", ""),
         max_running=arguments.get("x-max-running"),
+        fair_by_key="x-fair-by" in arguments,
+        max_running_per_key=arguments.get("x-max-running-per-key", 0),
     )

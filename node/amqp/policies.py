@@ -9,6 +9,7 @@ from quorumlog.common.amqp.arguments import (
     ALTERNATE,
     APPLY_TO,
     DELAYED_PREFIX,
+    FAIR_KEYS,
     IGNORED_KEYS,
     PATTERN_CHARACTERS_MAX,
     QUEUE_KEYS,
@@ -24,7 +25,8 @@ from quorumlog.node.amqp.arguments import in_effect, policy_of
 from quorumlog.node.amqp.errors import ReplyCode, from_error, refused, refusing_invalid
 from quorumlog.node.metadata.amqp_topology import TOPICS_EXCHANGE
 from quorumlog.node.metadata.changes import stale_edit
-from quorumlog.node.metadata.queues import refuse_partitions
+from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.metadata.queues import refuse_fairness, refuse_partitions
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.util.ignored import log_ignored
 from quorumlog.node.util.patterns import matcher
@@ -35,7 +37,10 @@ from quorumlog.proto.internal_pb2 import ChangeAmqp
 POLICIES_MAX: Final = 256
 """The most policies in one virtual host. A declaration may be matched against them all."""
 CHANGE_BYTES_MAX: Final = 12 << 20
-_ALTERED: Final = ("max_attempts", "ttl_ms", "max_length", "max_bytes", "drop_head", "rate", "max_running")
+_ALTERED: Final = (
+    *("max_attempts", "ttl_ms", "max_length", "max_bytes", "drop_head"),
+    *("rate", "max_running", "fair_by_key", "max_running_per_key"),
+)
 
 
 def check_policy(policy: pb.AmqpPolicy) -> None:
@@ -86,6 +91,8 @@ def queue_under(policies: Iterable[pb.AmqpPolicy], queue: pb.AmqpQueue) -> pb.Am
                 arguments[f"x-{key}"] = min(declared, value) if min(declared, value) >= 0 else max(declared, value)
             elif (key, kind) == ("overflow", "quorum"):
                 arguments["x-overflow"] = value
+    if queue.node_id:  # a transient queue takes replies and events, whose consumers seldom acknowledge
+        definition = {key: value for key, value in definition.items() if key not in FAIR_KEYS}
     changed = copy(queue)
     if not queue.HasField("declared_arguments"):
         changed.declared_arguments = queue.arguments
@@ -108,9 +115,16 @@ def exchange_under(policies: Iterable[pb.AmqpPolicy], exchange: pb.AmqpExchange)
     return changed
 
 
+def _check_storable(catalogue: CatalogueState, policy: pb.AmqpPolicy) -> None:
+    check_policy(policy)
+    error = catalogue.require(FeatureLevel.FAIR_QUEUES, "a policy with fair-by")  # until 0.10
+    if error is not None and "fair-by" in decode_table(policy.definition):
+        raise from_error(error, ReplyCode.PRECONDITION_FAILED)
+
+
 def set_policy(catalogue: CatalogueState, policy: pb.AmqpPolicy, change: ChangeAmqp) -> None:
     """Add or replace a policy. Raises AmqpError."""
-    check_policy(policy)
+    _check_storable(catalogue, policy)
     before = catalogue.amqp.policies_of(policy.vhost)
     if len(after := {**before, policy.name: policy}) > POLICIES_MAX:
         raise refused(f"vhost {policy.vhost!r} already has {POLICIES_MAX} policies: delete or merge some")
@@ -132,7 +146,7 @@ def replace_policy(catalogue: CatalogueState, old: pb.AmqpPolicy, new: pb.AmqpPo
         return
     if new.name in before:
         raise refused(f"there is a policy {new.name!r} already: delete it, or choose another name")
-    check_policy(new)
+    _check_storable(catalogue, new)
     after = {**before, new.name: new}
     change.remove.policies.append(after.pop(old.name))
     change.put.policies.append(new)
@@ -176,8 +190,10 @@ def put_queue(catalogue: CatalogueState, old: pb.AmqpQueue, new: pb.AmqpQueue, c
     elif old.stored_as and new != old:
         change.queues.catalogue_version = catalogue.catalogue_version
         change.queues.put.append(catalogue.queues[old.stored_as])
-        _alter(change.queues.put[-1].policy, policy_of(old), policy_of(new))
-        if error := refuse_partitions(change.queues.put[-1], len(catalogue.topics[old.stored_as].partitions)):
+        stored = change.queues.put[-1]
+        _alter(stored.policy, policy_of(old), policy_of(new))
+        partitions = len(catalogue.topics[old.stored_as].partitions)
+        if error := refuse_partitions(stored, partitions) or refuse_fairness(catalogue, stored):
             raise from_error(error, ReplyCode.PRECONDITION_FAILED)
 
 

@@ -51,6 +51,8 @@ class FeatureLevel(IntEnum):
     """The type that an AMQP queue gets from its virtual host is stored only among the arguments in effect."""
     JOB_IDS = 15
     """A queue with `remember` stores the ids, outcomes and progress of its jobs, and which ones are cancelled."""
+    FAIR_QUEUES = 15
+    """A queue may have `fair_by_key` and `max_running_per_key`. Its open messages then store their key's hash."""
 
 
 NEWEST: Final = max(FeatureLevel)

@@ -10,7 +10,7 @@ import pytest
 import quorumlog
 from quorumlog import InvalidRequest, QueueExists
 from quorumlog.aio import queues
-from quorumlog.core.versions import check_knows_remember
+from quorumlog.core.versions import check_knows_settings
 from quorumlog.sql import Outbox, create_tables, relay
 from tests.client.queues.jobs import send, take
 
@@ -40,11 +40,16 @@ def test_an_existing_queue_is_accepted_only_if_it_remembers_as_long(client, name
         client.queues.alter(name, remember="2h")
 
 
-def test_remember_is_not_sent_to_a_node_that_would_ignore_it(client, name, monkeypatch):
-    monkeypatch.setattr(queues, "check_knows_remember", lambda address, _: check_knows_remember(address, "0.8.2"))
-    with pytest.raises(quorumlog.QuorumlogError) as raised:
-        client.queues.create(name, remember="1h")
-    assert raised.value.code == "UNSUPPORTED_VERSION"
+def test_a_setting_is_not_sent_to_a_node_that_would_ignore_it(client, name, monkeypatch):
+    monkeypatch.setattr(queues, "check_knows_settings", lambda *given: check_knows_settings(*given[:2], "0.8.2"))
+    for call, setting in (
+        (client.queues.create, {"remember": "1h"}),
+        (client.queues.create, {"fair_by": "key"}),
+        (client.queues.alter, {"max_running_per_key": 2}),
+    ):
+        with pytest.raises(quorumlog.QuorumlogError, match=min(setting)) as raised:
+            call(name, **setting)
+        assert raised.value.code == "UNSUPPORTED_VERSION"
     assert client.queues.create(name).remember is None
 
 
