@@ -26,6 +26,13 @@ NOTES: Final = (BCC, REPUBLISHED, WRAPPED)
 """Record headers after the envelope that readers do not get."""
 
 
+def record_key(header: object) -> bytes | None:
+    """The key that the value of the header KEY stands for. A whole number, such as a tenant's id, gives its digits."""
+    if isinstance(header, bytes):
+        return header
+    return to_bytes(str(header)) if isinstance(header, str | int) and not isinstance(header, bool) else None
+
+
 def split_envelope(envelope: bytes) -> tuple[bytes, bytes, bytes]:
     """Exchange, routing key and encoded properties. Any producer can set the header, so this raises Malformed."""
     if len(envelope) > ENVELOPE_BYTES_MAX:

@@ -15,7 +15,7 @@ from quorumlog.core.producer.batch import Headers
 from quorumlog.core.producer.options import option_headers
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto.amqp_fields import encode_table, short_string
-from quorumlog.proto.amqp_headers import ENVELOPE, ENVELOPE_BYTES_MAX, KEY
+from quorumlog.proto.amqp_headers import ENVELOPE, ENVELOPE_BYTES_MAX, KEY, record_key
 from quorumlog.proto.names import stored_name
 from quorumlog.proto.queue_headers import TAG, TTL
 
@@ -28,7 +28,7 @@ class Message(NamedTuple):
 
     topic: str
     value: bytes | str
-    key: bytes | str | None
+    key: bytes | None
     headers: Headers
 
 
@@ -64,7 +64,7 @@ def messages_of(
     if len(encoded) > (limit := ENVELOPE_BYTES_MAX // 2):
         raise InvalidRequest(f"the task's headers have more than {limit} bytes", hint="pass the data as an argument")
     envelope = ENVELOPE, short_string(exchange.encode()) + short_string(routing_key.encode()) + encoded
-    key = headers[KEY] if isinstance(headers.get(KEY), str | bytes) else None
+    key = record_key(headers.get(KEY))
     return [Message(stored_name(vhost, name), value, key, (envelope, *options)) for name in queues]
 
 

@@ -19,7 +19,7 @@ from quorumlog.proto.amqp_fields import (
     to_bytes,
     to_text,
 )
-from quorumlog.proto.amqp_headers import BCC, ENVELOPE, KEY, REPUBLISHED, WRAPPED, split_envelope
+from quorumlog.proto.amqp_headers import BCC, ENVELOPE, KEY, REPUBLISHED, WRAPPED, record_key, split_envelope
 from quorumlog.proto.queue_headers import DEAD_PREFIX, PRIORITY, TAG, TTL
 
 KEYS_BYTES_MAX: Final = 16 << 10
@@ -130,8 +130,8 @@ class AmqpMessage:
         if "expiration" in properties:
             add(name=TTL, value=properties["expiration"].lstrip(b"0") or b"0")
         if b"ql-" in self.encoded:
-            if isinstance(key := self.header(KEY), str | bytes):
-                record.key = to_bytes(key) if isinstance(key, str) else key
+            if (key := record_key(self.header(KEY))) is not None:
+                record.key = key
             if isinstance(tag := self.header(TAG), str):
                 add(name=TAG, value=to_bytes(tag))
         if self.bcc:

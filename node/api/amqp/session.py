@@ -459,6 +459,11 @@ class AmqpSession:
         default_ms = asked_ms or 1000 * self._broker.config.amqp_consumer_timeout_seconds
         return int(arguments.get("x-consumer-timeout", default_ms))
 
+    def fair_policy(self, queue: Queue) -> pb.QueuePolicy | None:
+        """The present settings of a fair queue; None for any other."""
+        stored = self._catalogue.queues.get(queue.definition.stored_as)
+        return stored.policy if stored is not None and stored.policy.fair_by_key else None
+
     def partitions_of(self, queue: Queue) -> int:
         """The present number of partitions; 0 if the queue was deleted."""
         current = self._cluster.routes.current(queue.definition)

@@ -25,6 +25,8 @@ class QueueDelivery:
     """The client did not settle it: its AMQP channel, `Consume` stream or MQTT subscription ended first."""
     alone: bool = False
     """It may have crashed earlier clients, so this one should get nothing more until it has settled it."""
+    due_ms: int = 0
+    """Once it is postponed: when it may be delivered again, in milliseconds since 1970."""
     progress: bytes | None = None
     """What an earlier attempt has saved. None again once the client has got it."""
 

@@ -25,6 +25,7 @@ from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS, LeaderUnrea
 from quorumlog.node.broker.core.peers.relay import RelaySession
 from quorumlog.node.broker.core.resources.permits import Permit
 from quorumlog.node.broker.core.resources.request_memory import Reservation
+from quorumlog.node.queues.leases import DELAY_MS_MAX
 from quorumlog.node.queues.memory import PREFETCH_SHARE
 from quorumlog.node.timers import Timer
 from quorumlog.node.util.callbacks import ignore
@@ -282,6 +283,11 @@ class Subscription:
                 self._last_return = self._settlement_count
             self._send_soon()
 
+    def postpone(self, delivery: QueueDelivery, due_ms: int) -> None:
+        """Return a message that the client has not been given, until this time. That counts no attempt."""
+        delivery.due_ms = due_ms
+        self.settle(delivery, pb.Settlement.POSTPONE)
+
     def save_progress(self, delivery: QueueDelivery, progress: bytes) -> None:
         """Send the progress of a message that is not settled."""
         if not self.ended:
@@ -407,11 +413,15 @@ class Subscription:
                 work.settlements.add(lease=delivery.lease(), action=action)  # no `delay_ms`, so the backoff applies
             else:
                 # No client has seen it, so its next delivery is not marked as redelivered.
-                unseen = action == pb.Settlement.RELEASE and not delivery.redelivered
+                unseen = action in (pb.Settlement.RELEASE, pb.Settlement.POSTPONE) and not delivery.redelivered
                 # A quorum queue without a delivery limit puts it last.
                 to_back = action == pb.Settlement.NACK and not delivery.abandoned
                 # With `delay_ms=0`, no backoff applies.
-                work.settlements.add(lease=delivery.lease(), action=action, delay_ms=0, unseen=unseen, to_back=to_back)
+                added = work.settlements.add(
+                    lease=delivery.lease(), action=action, delay_ms=0, unseen=unseen, to_back=to_back
+                )
+                if action == pb.Settlement.POSTPONE:
+                    added.delay_ms = max(0, min(delivery.due_ms - self._locator.clock.wall_ms(), DELAY_MS_MAX))
                 if unseen and delivery.stream_id == self._link.request_id:
                     consume.unseen.append(delivery.offset)
                 if action == pb.Settlement.NACK and consume.names_suspects:  # the stream broke while it held this

@@ -6,7 +6,9 @@ from functools import partial
 from itertools import islice, takewhile
 from typing import Final
 
+from quorumlog.node.amqp.celery_eta import postponed_until_ms
 from quorumlog.node.amqp.errors import AmqpError, ReplyCode, not_found
+from quorumlog.node.amqp.fair_prefetch import is_modest
 from quorumlog.node.amqp.message import AmqpMessage, SharedMessage, from_record
 from quorumlog.node.amqp.routing import REPLY_TO, Queue
 from quorumlog.node.amqp.stream_consumers import STREAM_OPTIONS, check_flow_control, stream_message, stream_options
@@ -35,6 +37,7 @@ SUBSCRIPTION_BYTES: Final = 8 << 10
 STEP_MAX: Final = 8192
 """Messages that are settled before yielding to the event loop."""
 STEP_SECONDS: Final = 0.001
+_CELERY_LIBRARY: Final = "py-amqp"
 _ACK = pb.Settlement.ACK
 _NACK = pb.Settlement.NACK
 _REJECT = pb.Settlement.REJECT
@@ -93,7 +96,7 @@ class Consuming:
         else:
             self._prefetch = count
             # Celery raises the limit of its running consumer for each countdown task that it holds.
-            for consumer in self._consumers.values() if self._client.product == "py-amqp" else ():
+            for consumer in self._consumers.values() if self._client.product == _CELERY_LIBRARY else ():
                 consumer.prefetch = count
                 self.delivering.review(consumer)
         self._client.send(self._channel, Method.BASIC_QOS_OK)
@@ -129,7 +132,11 @@ class Consuming:
                 check_flow_control(queue.name, self._prefetch, self.delivering.global_prefetch, no_ack=no_ack)
                 await self._flush_publishes()  # "next" comes after what this channel has published
                 await self.flush()
+            if no_ack and self._session.fair_policy(queue) is not None:
+                problem = f"queue {queue.name!r:.80} is fair, and a consumer without acks would take its whole backlog"
+                raise AmqpError(ReplyCode.PRECONDITION_FAILED, f"{problem}: turn auto-ack off, and ack after the work")
             consumer = Consumer(queue, permit, tag, no_ack, exclusive, self._prefetch, priority, stream, timeout_ms)
+            consumer.began_modest = is_modest(self._prefetch, self.delivering.global_prefetch)
             self._subscribe(consumer)
             for subscription in consumer.partitions:
                 await subscription.flush()
@@ -245,6 +252,12 @@ class Consuming:
 
     def _send_next(self, consumer: Consumer, source: Subscription, now: float) -> int:
         delivery, record = source.inbox.popleft()
+        if consumer.fair_policy is not None and self._client.product == _CELERY_LIBRARY:
+            due_ms = postponed_until_ms(record, consumer.fair_policy, self._client.clock.wall_ms())
+            if due_ms is not None:
+                assert isinstance(source, QueueSubscription)
+                source.postpone(delivery, due_ms)
+                return 0
         message = self._hand_out(consumer, source, delivery, record, now)
         self._send_delivery(consumer.tag, delivery.redelivered, message)
         return len(message.body) + len(message.encoded)
@@ -267,6 +280,8 @@ class Consuming:
     def _await_ack(self, consumer: Consumer, source: Subscription, delivery: QueueDelivery, now: float) -> None:
         self._unacked[self._last_tag] = (consumer, source, delivery)
         consumer.unacked[self._last_tag] = now
+        if consumer.fair_prefetch is not None:
+            consumer.fair_prefetch.on_delivered(self._last_tag)
         self.delivering.prefetched += bool(consumer.tag)
 
     def _send_delivery(self, consumer_tag: bytes, redelivered: bool, message: AmqpMessage) -> None:
@@ -359,7 +374,9 @@ class Consuming:
     def _settle(self, settlements: list[_Settlement]) -> None:
         reviewed = None
         for tag, (consumer, subscription, delivery), action in settlements:
-            del consumer.unacked[tag]
+            delivered_at = consumer.unacked.pop(tag)
+            if consumer.fair_prefetch is not None:
+                consumer.fair_prefetch.on_settled(tag, delivered_at, self._client.clock.now())
             self.delivering.prefetched -= bool(consumer.tag)
             delivery.redelivered = True  # the client has seen it
             subscription.settle(delivery, action)

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
+from quorumlog.node.amqp.fair_prefetch import STEP_SECONDS, FairPrefetch
 from quorumlog.node.amqp.message import AmqpMessage
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.amqp.stream_consumers import StreamOptions
@@ -17,6 +18,7 @@ from quorumlog.node.api.amqp import Permit, Subscription
 from quorumlog.node.api.quotas import UserLimiter
 from quorumlog.node.listeners.amqp.client import AmqpClientState
 from quorumlog.node.listeners.amqp.throttling import POLL_SECONDS
+from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.quotas import FETCH_BYTES
 
 ROOM_MAX: Final = 1_000_000
@@ -44,6 +46,14 @@ class Consumer:
     stream: StreamOptions | None = None
     timeout_ms: int | None = None
     """Its x-consumer-timeout."""
+    began_modest: bool = False
+    """Its prefetch limit was low enough for a fair queue when it began. Celery raises it for each countdown task."""
+    fair_policy: pb.QueuePolicy | None = None
+    """Its queue's settings, while that is fair."""
+    fair_prefetch: FairPrefetch | None = None
+    """Set while its queue is fair, unless its own prefetch limit is low enough."""
+    awaits_step: bool = False
+    """A timer will call `fair_prefetch.step`."""
     active: bool = False
     """True from consume-ok until the consumer is cancelled."""
     partitions: deque[Subscription] = field(default_factory=deque)
@@ -125,6 +135,7 @@ class Delivering:
         for subscription, consumer in due.items():
             if not consumer.active:
                 continue
+            self._follow_fairness(consumer, now)
             if subscription.ended:
                 self._on_queue_lost(consumer)
             elif self._deliver(subscription, consumer, now, limiter):
@@ -134,7 +145,28 @@ class Delivering:
         for subscription, consumer in served:  # last, so that those that share a limit take turns
             self._ask(subscription, consumer, now)
 
+    def _follow_fairness(self, consumer: Consumer, now: float) -> None:
+        """A queue can become fair, or stop being so, while it has consumers."""
+        consumer.fair_policy = self._client.session.fair_policy(consumer.queue)
+        has_own_limit = consumer.began_modest and (consumer.prefetch or self.global_prefetch)
+        if consumer.fair_policy is None or consumer.no_ack or has_own_limit:
+            consumer.fair_prefetch = None
+        elif consumer.fair_prefetch is None:
+            consumer.fair_prefetch = FairPrefetch(consumer.unacked, now)
+
+    def _step_later(self, consumer: Consumer) -> None:
+        def step() -> None:
+            consumer.awaits_step = False
+            if consumer.active and consumer.fair_prefetch is not None:
+                consumer.fair_prefetch.step(self._client.clock.now())
+                self.review(consumer)
+
+        consumer.awaits_step = True
+        self._client.link.call_later(STEP_SECONDS, partial(self._client.defer, step))
+
     def _deliver(self, subscription: Subscription, consumer: Consumer, now: float, limiter: UserLimiter | None) -> bool:
+        if consumer.fair_prefetch is not None:
+            consumer.fair_prefetch.forget_speed_if_idle(now)
         count = min(self._room(subscription, consumer), len(subscription.inbox))
         for sent in range(count):
             if limiter is not None and self._pause_if_over_quota(limiter):
@@ -153,6 +185,8 @@ class Delivering:
         if not room:
             full = 0 < consumer.prefetch <= len(consumer.unacked)
             (consumer.stalled if full else self._due)[subscription] = consumer
+            if consumer.fair_prefetch is not None and not (consumer.fair_prefetch.room or consumer.awaits_step):
+                self._step_later(consumer)
         if not subscription.inbox:
             self._waiting.pop(subscription, None)
         elif room:
@@ -169,6 +203,8 @@ class Delivering:
         room = ROOM_MAX
         if consumer.no_ack:
             return room
+        if consumer.fair_prefetch is not None:
+            room = min(room, consumer.fair_prefetch.room)
         first, its_consumer = self._head_start or (subscription, None)
         reserved = first is not subscription
         if consumer.prefetch:

@@ -1,0 +1,37 @@
+"""Finds the Celery tasks that should wait for their time in a fair queue, and not in a worker.
+
+A worker holds a task unacknowledged until its `eta`. The task would count as running meanwhile: it would put its key
+behind all others, and use up the key's limit.
+"""
+
+from datetime import datetime
+from typing import Final
+
+from quorumlog.node.amqp.message import from_record
+from quorumlog.proto import client_pb2 as pb
+
+HELD_MS_MAX: Final = 1000
+"""A task that is due this soon goes to the worker."""
+_ETA_AS_TEXT: Final = b"\3etaS"
+"""The header's name and type code. A task that is due at once has this header too, but without a value."""
+
+
+def postponed_until_ms(record: pb.Record, policy: pb.QueuePolicy, now_ms: int) -> int | None:
+    """When a task is due, in milliseconds since 1970; None if the record should be delivered now."""
+    if not (record.headers and _ETA_AS_TEXT in record.headers[0].value):
+        return None
+    message = from_record(record, b"")
+    has_limits = policy.HasField("ttl_ms") or policy.HasField("max_length") or policy.HasField("max_bytes")
+    if has_limits or "expiration" in message.properties:
+        return None  # the queue could drop it, which a worker would not
+    eta = message.header("eta")
+    if not (isinstance(eta, str) and isinstance(message.header("task"), str)):
+        return None
+    try:
+        due = datetime.fromisoformat(eta)
+    except ValueError:
+        return None
+    if due.tzinfo is None:  # only the worker knows its time zone
+        return None
+    due_ms = int(due.timestamp() * 1000)
+    return due_ms if due_ms > now_ms + HELD_MS_MAX else None
