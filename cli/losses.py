@@ -50,6 +50,8 @@ def showing_refusal(arguments: argparse.Namespace) -> Iterator[None]:
         else:
             for row in refusal.shown["losses"]:
                 note(f"would destroy: {row['text']}")
+            for text in refusal.shown.get("consequences", ()):
+                note(text)
         raise
 
 
@@ -73,6 +75,8 @@ def print_losses(arguments: argparse.Namespace, preview: Preview | None) -> None
         return
     for row in preview.losses:
         print(printable(f"would destroy: {sentence(row)}"))
+    for text in preview.consequences:
+        print(printable(text))
     if preview.confirmation is not None:
         print(f"that is more than the command names, so it needs {CONFIRM_OPTION.format(preview.confirmation)}")
     elif preview.losses:

@@ -58,6 +58,8 @@ class Preview:
     rows: Sequence[Loss]
     subject: object = None
     """What else the user has seen of the thing that goes. Its `repr` must be the same when the confirmation is used."""
+    consequences: Sequence[str] = ()
+    """Sentences on what else follows, such as the programs that stop. They destroy nothing, so no code covers them."""
 
     @property
     def losses(self) -> list[Loss]:
@@ -77,7 +79,8 @@ class Preview:
 
     def to_json(self) -> dict[str, Any]:
         """Return the keys that every dry run and refusal has."""
-        return {"losses": [_row_json(row) for row in self.losses], "confirm": self.confirmation}
+        shown = {"losses": [_row_json(row) for row in self.losses], "confirm": self.confirmation}
+        return shown | ({"consequences": list(self.consequences)} if self.consequences else {})
 
     def require(self, given: str | None, option: str) -> None:
         """Raise NotConfirmed unless the call may be made. `option` shows how to confirm, with {} for the value."""
@@ -195,6 +198,7 @@ def _row_json(row: Loss) -> dict[str, Any]:
 def for_forms(shown: dict[str, Any], code: str) -> dict[str, Any]:
     """Add to a preview's JSON the sentences that the console shows, and the fields that it sends if the user agrees."""
     effects = [f"Would destroy: {row['text']}" for row in shown["losses"]]
+    effects += shown.get("consequences", ())
     if "room" in shown:
         effects.append(f"In case more arrive, this also confirms up to {shown['room']:,} more in each count.")
     return shown | {"effects": effects, "confirmed": {"confirm": code}}

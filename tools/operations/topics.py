@@ -15,10 +15,11 @@ from quorumlog.core.consumer.positions import to_start
 from quorumlog.core.refusals import needing
 from quorumlog.descriptions import TopicDescription
 from quorumlog.errors import InvalidRequest, NoLeader, TopicExists, UnknownTopic
+from quorumlog.tools.diagnosis.topic_use import topic_use
 from quorumlog.tools.notation.positions import Position, lookup_for
 from quorumlog.tools.operations.action import Guard, Result, check_losses
 from quorumlog.tools.operations.offsets import choose_offsets, look_up
-from quorumlog.tools.operations.previews import Preview
+from quorumlog.tools.operations.previews import Loss, Preview
 from quorumlog.tools.operations.topic_configs import config_warnings
 
 _SERVING_CONFIGS: Final = frozenset({ARCHIVE_ID, REMOTE_STORAGE})
@@ -125,18 +126,27 @@ def _check_serving_ends(altered: TopicDescription) -> None:
 
 
 async def delete_topic(client: Client, guard: Guard, name: str, *, if_exists: bool = False) -> Result[bool]:
-    """Delete a topic with its records. The value says whether it existed."""
+    """Delete a topic with its records. The value says whether it existed.
+
+    The preview names what runs on the topic. Whoever has confirmed no preview is warned of that afterwards.
+    """
     try:
         with needing("delete"):  # with its id, a confirmation covers no later topic of this name
             known = await client._cluster.topic(name, guard.timeout)
-        preview = await check_losses(client, guard, losses.delete_topic(name, known.topic_id))
+        call = losses.delete_topic(name, known.topic_id)
+        rows = await losses.ask_losses(client._cluster, call, guard.timeout)
+        use = await topic_use(client, known.description, rows, guard.timeout)
+        preview = Preview(call, rows, consequences=[*use.interrupted(), *use.forgotten(), *use.remaining_files()])
+        warnings = []
         if not guard.dry_run:
+            preview.require(guard.confirm, guard.confirm_option)
+            warnings = [*(use.interrupted() if guard.confirm is None else ()), *use.remaining_files()]
             await client.topics.delete(name, timeout=guard.timeout)
     except UnknownTopic:
         if not if_exists:
             raise
         return Result(False, Preview(losses.delete_topic(name), []))
-    return Result(True, preview)
+    return Result(True, preview, warnings)
 
 
 async def delete_records(
@@ -154,7 +164,10 @@ async def delete_records(
     preview = await check_losses(client, guard, losses.delete_records(name, offsets), warnings)
     if not guard.dry_run:
         starts = await delete()
-    return Result(starts, preview, warnings)
+    is_served = any(topic.name == name and ARCHIVE_ID in topic.configs for topic in topics)
+    is_archived = is_served or any(row.owner == Loss.ARCHIVE for row in preview.rows)
+    notes = ["the archive's files still hold these records, until archive run --keep expires them"] * is_archived
+    return Result(starts, preview, warnings, notes)
 
 
 async def _deletion_offsets(

@@ -4,6 +4,8 @@ from dataclasses import replace
 
 import pytest
 
+from quorumlog.common.findings.archives import GROUP_PREFIX
+from quorumlog.common.mirrors.holds import hold_group
 from quorumlog.core.metadata import describe
 from quorumlog.errors import InvalidRequest, NoLeader
 from quorumlog.proto import client_pb2 as pb
@@ -81,5 +83,30 @@ def test_a_partition_without_a_leader_is_an_unknown_loss_that_no_number_confirms
         shown = refusal.value.shown
         assert [(row["kind"], row["name"]) for row in shown["losses"] if not row["named"]] == [("unknown", "single")]
         assert (await delete_topic(client, Guard(timeout=30.0, confirm=shown["confirm"]), "single")).value
+
+    play(act)
+
+
+def test_a_deletion_names_the_readers_that_lose_nothing():
+    async def act(scene):
+        client = scene.client
+        await client.topics.create("used", configs={"cleanup.policy": "compact"})
+        mirror = hold_group("standby", b"other")
+        for group in "resting", mirror, f"{GROUP_PREFIX}lake":
+            await client.groups.reset(group, "used", to="latest")
+        await client.queues.create("jobs", topic="used")
+        async with client.consumer("used", group="live") as consumer, client.worker("jobs") as worker:
+            await consumer.poll(timeout=5)
+            await worker.get(timeout=5)
+            dry_run = await delete_topic(client, DRY_RUN, "used")
+            running, archiver, mirrored, stopped, files = dry_run.preview.consequences
+            assert "group 'live' (1 consumer), queue 'jobs' (1 worker)" in running
+            assert (GROUP_PREFIX in archiver, mirror in mirrored, "'resting'" in stopped) == (True, True, True)
+            assert "PLACE/used/" in files
+            with pytest.raises(NotConfirmed) as refusal:
+                await delete_topic(client, GUARD, "used")
+            assert refusal.value.shown["consequences"] == dry_run.preview.consequences
+        deleted = await delete_topic(client, replace(GUARD, confirm=dry_run.preview.code), "used")
+        assert deleted.warnings == [files]
 
     play(act)
