@@ -14,9 +14,15 @@ def reader_name(user: str, client_id: str) -> str:
     return f"{quote(user or ANONYMOUS, safe=':@')}/{client_id}"
 
 
+def session_named(name: str) -> tuple[str, str] | None:
+    """The user and client id that `reader_name` was given; None for `UNEXAMINED`."""
+    user, _, client_id = name.partition("/")
+    return None if name == UNEXAMINED else (unquote(user), client_id)
+
+
 def end_command(name: str) -> str:
     """The command that ends the session with this `reader_name`, and no other."""
-    if name == UNEXAMINED:
+    if (session := session_named(name)) is None:
         return "quorumlog mqtt sessions"
-    user, _, client_id = name.partition("/")
-    return shlex.join(["quorumlog", "mqtt", "end", f"--for-user={unquote(user)}", f"--client-id={client_id}"])
+    user, client_id = session
+    return shlex.join(["quorumlog", "mqtt", "end", f"--for-user={user}", f"--client-id={client_id}"])

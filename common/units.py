@@ -1,9 +1,10 @@
-"""Parses durations (`250ms`, `1h30m`, `7d`) and sizes (`512MiB`, `1.5GB`), and writes durations in words.
+"""Parses durations (`250ms`, `1h30m`, `7d`) and sizes (`512MiB`, `1.5GB`), and writes them for people.
 
 A *period* is a duration after which something is deleted. A slip of its unit would delete data, so it is never guessed.
 """
 
 import re
+from decimal import Decimal
 from fractions import Fraction
 from functools import lru_cache
 from typing import Final, override
@@ -42,6 +43,17 @@ _BYTES: Final[dict[str, int]] = dict.fromkeys(("", "b", "byte", "bytes"), 1) | {
     for power, prefix in enumerate("kmgtp", 1)
     for suffix, base in (("b", 1000), ("ib", 1024), ("i", 1024))
 }
+SIZE_UNITS: Final = {
+    "TiB": 1 << 40,
+    "TB": 10**12,
+    "GiB": 1 << 30,
+    "GB": 10**9,
+    "MiB": 1 << 20,
+    "MB": 10**6,
+    "KiB": 1 << 10,
+    "kB": 1000,
+}
+"""The units in which a size that somebody has set is written, largest first."""
 
 
 class UnitInvalid(ValueError):
@@ -103,6 +115,25 @@ def in_words(seconds: float | Fraction) -> str:
         if count:
             parts.append(f"{count} {word}" + ("" if count == 1 else "s"))
     return " ".join(parts) or "0 seconds"
+
+
+def exact_size(size_bytes: int) -> str:
+    """Return a size that somebody has set, in the unit in which it was probably typed."""
+    return size_beside(size_bytes, size_bytes)
+
+
+def size_beside(size_bytes: int, limit_bytes: int) -> str:
+    """Return a size in the unit of its limit's `exact_size`. Rounding never makes it equal to the limit, or to 0."""
+    unit = next((unit for unit, length in SIZE_UNITS.items() if limit_bytes and limit_bytes % length == 0), None)
+    if unit is None:
+        return f"{size_bytes:,} B"
+    amount = Decimal(size_bytes) / SIZE_UNITS[unit]
+    if 0 < amount < Decimal("0.01"):
+        return f"<0.01{unit}"
+    places = 2
+    while size_bytes != limit_bytes and round(amount, places) == limit_bytes // SIZE_UNITS[unit]:
+        places += 1
+    return f"{round(amount, places).normalize():f}{unit}"
 
 
 def _period(text: str, named_unit: str | None) -> Fraction:

@@ -17,6 +17,7 @@ from quorumlog.console.figures.queue_rates import CHART_SECONDS
 from quorumlog.console.figures.unknown import LastAnswers
 from quorumlog.descriptions import GroupSummary
 from quorumlog.errors import NotAuthorized
+from quorumlog.tools.diagnosis.backlogs import stuck_finding
 from quorumlog.tools.diagnosis.causes import Diagnosis
 from quorumlog.tools.diagnosis.examine import examine_with
 from quorumlog.tools.diagnosis.history import History
@@ -84,7 +85,7 @@ class Monitor:
         if self._denied is None and self._sampling is None and monotonic() >= self._due:
             if self._latest is not None and monotonic() - self._latest.sample.at > STALE_SECONDS:
                 self._latest = None
-                self._history = History()
+                self._history.restart()
             self._sampling = asyncio.create_task(self._sample())
         if (sampling := self._sampling) is not None:
             await asyncio.wait([sampling], timeout=None if self._latest is None else wait_seconds)
@@ -111,6 +112,14 @@ class Monitor:
         places = sorted({str(place) for name in missing for place in groups[name].leaderless})
         reason = f"no leader answers for {first_few(places)}"
         return self.answers.unknown("lag", missing, f"the lag of {first_few(missing)}", reason)
+
+    async def stuck_findings(self, groups: Iterable[str]) -> dict[str, Diagnosis]:
+        """Return `doctor`'s finding for those of these groups that are stuck, if the user may describe the cluster."""
+        try:
+            diagnoses = (await self.snapshot()).diagnoses
+        except NotAuthorized:
+            return {}
+        return {name: found for name in groups if (found := stuck_finding(diagnoses, name))}
 
     def unknown_groups(self, snapshot: MonitorSnapshot) -> list[Json]:
         """Say whether groups may be missing."""

@@ -13,7 +13,9 @@ from zoneinfo import ZoneInfo
 
 import jinja2
 
+from quorumlog.common.mqtt_readers import session_named
 from quorumlog.common.text import first_few, printable, size
+from quorumlog.common.units import SIZE_UNITS, exact_size, size_beside
 from quorumlog.core.queues.setting_kinds import SIZE
 from quorumlog.core.queues.settings import SETTINGS, Setting
 from quorumlog.proto.names import is_internal
@@ -25,16 +27,7 @@ FOLDER: Final = Path(__file__).parent
 UNKNOWN: Final = "\N{EN DASH}"
 _UNITS: Final = {
     "ms": {"d": 86_400_000, "h": 3_600_000, "min": 60_000, "s": 1000, "ms": 1},
-    "bytes": {
-        "TiB": 1 << 40,
-        "TB": 10**12,
-        "GiB": 1 << 30,
-        "GB": 10**9,
-        "MiB": 1 << 20,
-        "MB": 10**6,
-        "KiB": 1 << 10,
-        "kB": 1000,
-    },
+    "bytes": SIZE_UNITS,
 }
 
 
@@ -59,14 +52,6 @@ def setting(value: str, name: str) -> str:
     """Return a setting in the largest unit that is exact, as it can be typed."""
     units = _UNITS.get(re.split(r"[._]", name)[-1], {}) if value.isdecimal() and int(value) else {}
     return next((f"{int(value) // length}{unit}" for unit, length in units.items() if int(value) % length == 0), value)
-
-
-def exact_size(size_bytes: int | None) -> str:
-    """Return a size that somebody has set, in the unit in which it was probably typed."""
-    if size_bytes is None:
-        return UNKNOWN
-    text = setting(str(size_bytes), "bytes")
-    return f"{size_bytes:,} B" if text.isdecimal() else text
 
 
 def queue_setting(value: Any, row: Setting, *, as_typed: bool = False) -> str | None:
@@ -139,7 +124,9 @@ _environment.filters.update(
     number=number,
     queue_setting=queue_setting,
     segment=partial(quote, safe="", errors="replace"),
+    session_named=session_named,
     setting=setting,
+    size_beside=size_beside,
     size=lambda value: UNKNOWN if value is None else size(value),
 )
 

@@ -75,7 +75,7 @@ API: Final = (
     Endpoint("GET", "/api/groups", groups.list_all, _LIST),
     Endpoint("GET", "/api/groups/{name:text}", groups.describe, _PAGED),
     Endpoint("POST", "/api/groups/{name:text}/reset", groups.reset, f"topic to partition offsets {_GUARD}"),
-    Endpoint("DELETE", "/api/groups/{name:text}", groups.delete, _GUARD),
+    Endpoint("DELETE", "/api/groups/{name:text}", groups.delete, f"topic {_GUARD}"),
     Endpoint("GET", "/api/queues", queues.list_all, f"vhost {_LIST}"),
     Endpoint(
         "POST",

@@ -2955,11 +2955,14 @@ class GroupMember(_message.Message):
     OWNED_FIELD_NUMBER: _builtins.int
     RELEASING_FIELD_NUMBER: _builtins.int
     KAFKA_FIELD_NUMBER: _builtins.int
+    COMMIT_AGE_MS_FIELD_NUMBER: _builtins.int
     member_id: _builtins.str
     client_id: _builtins.str
     member_epoch: _builtins.int
     kafka: _builtins.bool
     """a Kafka client"""
+    commit_age_ms: _builtins.int
+    """of the newest commit in `owned`, by the coordinator's clock"""
     @_builtins.property
     def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -2978,12 +2981,15 @@ class GroupMember(_message.Message):
         owned: _abc.Iterable[Global___TopicPartition] | None = ...,
         releasing: _abc.Iterable[Global___TopicPartition] | None = ...,
         kafka: _builtins.bool = ...,
+        commit_age_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_commit_age_ms", b"_commit_age_ms", "commit_age_ms", b"commit_age_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_id", b"client_id", "kafka", b"kafka", "member_epoch", b"member_epoch", "member_id", b"member_id", "owned", b"owned", "releasing", b"releasing", "topics", b"topics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_commit_age_ms", b"_commit_age_ms", "client_id", b"client_id", "commit_age_ms", b"commit_age_ms", "kafka", b"kafka", "member_epoch", b"member_epoch", "member_id", b"member_id", "owned", b"owned", "releasing", b"releasing", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__commit_age_ms: _TypeAlias = _typing.Literal["commit_age_ms"]  # noqa: Y015
+    _WhichOneofArgType__commit_age_ms: _TypeAlias = _typing.Literal["_commit_age_ms", b"_commit_age_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__commit_age_ms) -> _WhichOneofReturnType__commit_age_ms | None: ...
 
 Global___GroupMember: _TypeAlias = GroupMember  # noqa: Y015
 

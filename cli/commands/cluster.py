@@ -20,7 +20,7 @@ from quorumlog.common.text import printable, size
 from quorumlog.descriptions import ClusterStatus, MovingPartition, NodeStatus
 from quorumlog.errors import QuorumlogError
 from quorumlog.tools.diagnosis.folding import folded
-from quorumlog.tools.operations.cluster import transfer_leadership
+from quorumlog.tools.operations.cluster import move_state, transfer_leadership
 
 HANDING_OVER_SECONDS = 5.0
 """Within this time, every uninitialized node of a new cluster receives the bootstrap record."""
@@ -166,8 +166,8 @@ def run_status(arguments: argparse.Namespace) -> int:
     if status.moving:
         print(f"\nreassignments in progress{_left_to_copy(status)}:\n")
         print_table(
-            ("topic", "partition", "target replicas", "leaving", "missing", "left to copy", "paused on"),
-            [_moving_row(one) for one in status.moving],
+            ("topic", "partition", "target replicas", "leaving", "missing", "left to copy", "paused on", "state"),
+            [_moving_row(one, status) for one in status.moving],
         )
     sys.stdout.flush()  # a second sample takes seconds
     for trouble in asyncio.run(_troubles(arguments)):
@@ -184,7 +184,9 @@ async def _troubles(arguments: argparse.Namespace) -> list[str]:
     return [describe_diagnosis(diagnosis) for diagnosis in folded(diagnoses) if diagnosis.severity != "INFO"]
 
 
-def _moving_row(one: MovingPartition) -> tuple[str | int | None, ...]:
+def _moving_row(one: MovingPartition, status: ClusterStatus) -> tuple[str | int | None, ...]:
+    staying = {node.node_id for node in status.nodes if not node.draining}
+    silent = {node.node_id for node in status.nodes if node.error}
     return (
         one.topic,
         one.partition,
@@ -193,6 +195,7 @@ def _moving_row(one: MovingPartition) -> tuple[str | int | None, ...]:
         max(0, one.replicas_wanted - len(one.replicas)),
         None if one.left_bytes is None else size(one.left_bytes),
         ",".join(map(str, one.paused_on)),
+        move_state(one, staying=staying, silent=silent).text,
     )
 
 

@@ -13,7 +13,7 @@ from quorumlog.cli.losses import add_dry_run
 from quorumlog.cli.operating import perform
 from quorumlog.cli.output import Cell, note, print_json, print_table
 from quorumlog.cli.parser import utf8
-from quorumlog.common.text import size
+from quorumlog.common.units import exact_size, size_beside
 from quorumlog.proto.quotas import (
     CONNECTIONS,
     DEFAULT_LIMITS,
@@ -136,7 +136,7 @@ def _print_quotas(arguments: argparse.Namespace, quotas: list[Quota]) -> int:
 
 
 def _size(rate: Amount | None) -> Cell:
-    return size(rate) if isinstance(rate, int) else rate
+    return exact_size(rate) if isinstance(rate, int) else rate
 
 
 def _team(arguments: argparse.Namespace) -> dict[str, Any]:
@@ -159,8 +159,9 @@ def _list_limits(arguments: argparse.Namespace, only_teams: bool = False) -> int
 
 
 def _team_row(one: TeamLimit) -> list[Cell]:
-    amounts = one.maximum, one.count
-    return [one.scope, one.team, one.name, *(map(size, amounts) if one.name == STORED_BYTES else amounts)]
+    if one.name == STORED_BYTES:
+        return [one.scope, one.team, one.name, exact_size(one.maximum), size_beside(one.count, one.maximum)]
+    return [one.scope, one.team, one.name, one.maximum, one.count]
 
 
 def _set_limits(arguments: argparse.Namespace) -> int:

@@ -14,7 +14,7 @@ from quorumlog.proto.names import is_internal
 from quorumlog.tools.diagnosis.backups import last_backup_json
 from quorumlog.tools.diagnosis.consumers import first_readable
 from quorumlog.tools.diagnosis.partitions import Partition
-from quorumlog.tools.operations.cluster import transfer_leadership
+from quorumlog.tools.operations.cluster import move_state, transfer_leadership
 
 _COPIED = ("topic", "partition", "commit_index", "log_start_offset", "high_watermark", "size_bytes")
 OFFSETS_SECONDS = 3.0
@@ -29,7 +29,6 @@ async def overview(account: Account, arguments: Arguments) -> Json:
     answers = snapshot.sample.examination.answers.values()
     partition_counts = {row.topic: row.partitions for row in view.topics if not is_internal(row.topic)}
     partition_counts |= snapshot.sample.examination.outline.partition_counts
-    leader = max(answers, key=lambda answer: answer.cluster_leader.node_id == answer.node_id, default=None)
     return {
         "healthy": view.verdict.severity != "PROBLEM",
         "verdict": asdict(view.verdict),
@@ -50,9 +49,23 @@ async def overview(account: Account, arguments: Arguments) -> Json:
             "queues": queue_count,
         },
         "nodes": _nodes(snapshot),
-        "moves": arguments.page(map(asdict, () if leader is None else moving_partitions(leader))),
+        "moves": arguments.page(_moves(snapshot)),
         "history": list(account.monitor.points),
     }
+
+
+def _moves(snapshot: MonitorSnapshot) -> list[Json]:
+    answers = snapshot.sample.examination.answers.values()
+    leader = max(answers, key=lambda answer: answer.cluster_leader.node_id == answer.node_id, default=None)
+    if leader is None:
+        return []
+    staying = {node.node_id for node in leader.nodes if not node.draining}
+    silent = set(snapshot.silent_nodes)
+    rows = []
+    for move in moving_partitions(leader):
+        state = move_state(move, staying=staying, silent=silent)
+        rows.append(asdict(move) | {"state": state.text, "blocked": state.is_blocked})
+    return rows
 
 
 def _nodes(snapshot: MonitorSnapshot) -> list[Json]:

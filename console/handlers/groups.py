@@ -30,7 +30,11 @@ async def list_all(account: Account, arguments: Arguments) -> Json:
     with suppress(NotAuthorized):
         snapshot = await account.monitor.snapshot()
         told = snapshot.sample.examination.coordinated
-        rows = [_row(**asdict(row), state=told.groups[row.group].state) for row in snapshot.view.groups]
+        stuck = await account.monitor.stuck_findings(told.groups)
+        rows = [
+            _row(**asdict(row), state=told.groups[row.group].state, stuck=row.group in stuck)
+            for row in snapshot.view.groups
+        ]
         rows += [_row(group=name) for name in sorted(told.listed - told.groups.keys())]
         return {
             "groups": arguments.page(rows, "group"),
@@ -44,7 +48,7 @@ async def list_all(account: Account, arguments: Arguments) -> Json:
 
 
 def _row(group: str, **known: object) -> Json:
-    unknown = dict.fromkeys(("state", "members", "lag", "missed", "records_per_second"))
+    unknown = dict.fromkeys(("state", "stuck", "members", "lag", "missed", "records_per_second"))
     return {"group": group, **unknown, **known, "archiver": is_archive_group(group)}
 
 
@@ -127,9 +131,11 @@ async def describe(account: Account, arguments: Arguments, name: str) -> Json:
     request = ap.ActivityRequest(consumers=True, group=name)
     answers = await ask_activity(account.cluster, request, TIMEOUT) if group.members else []
     addresses = {one.tag: one.client.address for answer in answers for one in answer.consumers}
+    stuck = (await account.monitor.stuck_findings([name])).get(name)
     return {
         "group": name,
         "state": group.state,
+        "stuck": asdict(stuck) if stuck else None,
         "archiver": is_archive_group(name),
         "lag": group.lag(),
         "missed": group.missed,
@@ -185,7 +191,7 @@ async def reset(account: Account, arguments: Arguments, name: str) -> Json:
 
 
 async def delete(account: Account, arguments: Arguments, name: str) -> Json:
-    """Delete a group that has no members."""
+    """Delete a group that has no members, or only its offsets in one `topic`."""
     guard = guard_of(arguments)
-    result = await delete_group(account.client, guard, name)
+    result = await delete_group(account.client, guard, name, arguments.text("topic", "") or None)
     return {"group": name, "deleted": not guard.dry_run} | preview_json(guard, result)

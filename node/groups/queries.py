@@ -151,17 +151,22 @@ def add_commits(
 
 
 def describe_group(
-    state: GroupsState, request: pb.DescribeGroupRequest, topics: TopicDirectory
+    state: GroupsState, request: pb.DescribeGroupRequest, topics: TopicDirectory, now_ms: int
 ) -> pb.DescribeGroupResponse:
     """Return a group's full description, or UNKNOWN_GROUP."""
     group = state.groups.get(request.group)
     if group is None:
         return pb.DescribeGroupResponse(error=unknown_group(request.group))
+    members = describe_members(group, topics)
+    for member in members:
+        commits = (group.offsets.get(TopicPartition(one.topic_id, one.partition)) for one in member.owned)
+        if times_ms := [one.committed_at_ms for one in commits if one is not None and not one.mirrored]:
+            member.commit_age_ms = max(0, now_ms - max(times_ms))
     return pb.DescribeGroupResponse(
         group=group.name,
         state=group.describe_state(),
         group_epoch=group.group_epoch,
-        members=describe_members(group, topics),
+        members=members,
         offsets=all_offsets(group.offsets, topics),
         starts=_all_starts(group, topics),
         is_kept=group.is_kept,

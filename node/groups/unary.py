@@ -132,7 +132,7 @@ class UnaryCalls:
             return
         self._hear_of(
             self._partitions_of(request.group),
-            lambda: reply(describe_group(self.state, request, self._topics)),
+            lambda: reply(describe_group(self.state, request, self._topics, self._wall_ms())),
             lambda behind: reply(pb.DescribeGroupResponse(error=behind)),
         )
 

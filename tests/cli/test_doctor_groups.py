@@ -9,6 +9,7 @@ from quorumlog.records import TopicPartition
 from quorumlog.tools.diagnosis.backlogs import seconds_to_judge
 from quorumlog.tools.diagnosis.consumers import GroupProgress
 from quorumlog.tools.diagnosis.findings import diagnoses_of
+from quorumlog.tools.diagnosis.history import History
 from quorumlog.tools.diagnosis.sample import Sample
 from tests.cli.command_line import healthy
 
@@ -25,6 +26,32 @@ def test_a_kafka_consumer_is_not_stuck_between_two_automatic_commits():
     assert diagnoses_of(first, lagging(5, member)) == []
     (stuck,) = diagnoses_of(first, lagging(seconds_to_judge(first), member))
     assert "nothing was committed" in stuck.message
+
+
+def test_the_time_of_a_hung_member_grows_until_it_commits():
+    member = pb.GroupMember(member_id="m", owned=[{"topic": "orders"}])
+    history = History()
+
+    def messages(sample):
+        return [one.message for one in history.add(sample)[1]]
+
+    for at in range(0, 100, 5):
+        found = messages(lagging(at, member))
+    assert " 1 minute 35 seconds " in found[0]
+    history.restart()  # nobody has watched for a while
+    messages(lagging(3600, member))
+    assert " 1 hour " in messages(lagging(3605, member))[0]
+    for at in range(3610, 3660, 5):
+        sample = lagging(at, member)
+        sample.groups[NAME].offsets[TopicPartition("orders", 0)] = 1
+        found = messages(sample)
+    assert " 45 seconds " in found[0]
+
+
+def test_a_first_look_knows_the_age_of_a_hung_members_commit():
+    member = pb.GroupMember(owned=[{"topic": "orders"}], commit_age_ms=7_200_000)
+    (stuck,) = diagnoses_of(lagging(0, member), lagging(3, member))
+    assert " 2 hours " in stuck.message
 
 
 def test_an_archiver_may_lag_between_two_files():

@@ -2,7 +2,16 @@
 
 import pytest
 
-from quorumlog.common.units import UnitInvalid, in_words, parse_duration, parse_milliseconds, parse_period, parse_size
+from quorumlog.common.units import (
+    UnitInvalid,
+    exact_size,
+    in_words,
+    parse_duration,
+    parse_milliseconds,
+    parse_period,
+    parse_size,
+    size_beside,
+)
 
 
 def test_durations():
@@ -50,3 +59,20 @@ def test_durations_in_words():
         "1 hour 30 minutes",
         "7 days",
     ]
+
+
+@pytest.mark.parametrize(
+    ("size_bytes", "limit", "expected"),
+    [
+        (1_002_500, "1MB", "1.002MB"),
+        (999_999, "1MB", "0.999999MB"),
+        (1_000_000, "1MB", "1MB"),
+        (3 << 19, "100MiB", "1.5MiB"),
+        (20, "10GB", "<0.01GB"),
+        (0, "10GB", "0GB"),
+        (2000, "1,234 B", "2,000 B"),
+    ],
+)
+def test_a_size_has_the_unit_of_its_limit_and_is_not_rounded_to_it(size_bytes, limit, expected):
+    limit_bytes = parse_size(limit.replace(",", ""))
+    assert (size_beside(size_bytes, limit_bytes), exact_size(limit_bytes)) == (expected, limit)

@@ -4,18 +4,21 @@ Under load all lag a little, and no fixed threshold suits every cluster, so this
 """
 
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from quorumlog.common.findings.archives import is_archive_group
 from quorumlog.common.mirrors.holds import SILENT_SECONDS, is_mirror_group
 from quorumlog.common.text import first_few
-from quorumlog.proto import client_pb2 as pb
+from quorumlog.common.units import in_words
 from quorumlog.proto.names import internal_last
 from quorumlog.records import TopicPartition
 from quorumlog.tools.diagnosis.causes import Diagnosis, diagnosis
 from quorumlog.tools.diagnosis.consumers import GroupProgress, first_readable
 from quorumlog.tools.diagnosis.sample import Sample
+from quorumlog.tools.diagnosis.stalls import Stalls, is_stalled, owned_by
+
+GROUP_STUCK: Final = "GROUP_STUCK"
 
 BACKLOG_SECONDS: Final = 3.0
 """The minimum time between the two samples. A consumer commits within a second, and an election is shorter too."""
@@ -39,14 +42,14 @@ def seconds_to_judge(sample: Sample) -> float:
     return KAFKA_BACKLOG_SECONDS if kafka else BACKLOG_SECONDS
 
 
-def backlog_findings(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
+def backlog_findings(earlier: Sample, later: Sample, stalls: Stalls) -> Iterator[Diagnosis]:
     yield from _catching_up(later)
     yield from _unchecked_groups(later)
     yield from _abandoned_groups(later)
     yield from _silent_mirrors(later)
     if later.at - earlier.at >= BACKLOG_SECONDS:
         yield from _replicas_behind(earlier, later)
-        yield from _stuck_groups(earlier, later)
+        yield from _stuck_groups(earlier, later, stalls)
         yield from _groups_out_of_range(earlier, later)
 
 
@@ -173,33 +176,30 @@ def _groups_out_of_range(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
         )
 
 
-def _stuck_groups(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
+def _stuck_groups(earlier: Sample, later: Sample, stalls: Stalls) -> Iterator[Diagnosis]:
     for name, group in _readers(later).items():
         before = earlier.groups.get(name)
         due = [one for one in group.members if not one.kafka or later.at - earlier.at >= KAFKA_BACKLOG_SECONDS]
-        stuck = [one for one in due if before is not None and _is_stuck(one, before, group)]
+        stuck = [one for one in due if before is not None and is_stalled(one, before, group)]
         if stuck:
-            waiting = [str(place) for member in stuck for place in _owned(member) if group.lags.get(place)]
+            waiting = [str(place) for member in stuck for place in owned_by(member) if group.lags.get(place)]
+            seconds = max(later.at - earlier.at, min(stalls.seconds(name, member, later.at) for member in stuck))
             yield diagnosis(
                 "WARNING",
-                "GROUP_STUCK",
+                GROUP_STUCK,
                 f"group {name}",
-                f"has a lag of {_lag_text(group)}, and for {later.at - earlier.at:.0f} s nothing was committed by "
+                f"has a lag of {_lag_text(group)}, and for at least {_at_least(seconds)} nothing was committed by "
                 f"{first_few([repr(member.client_id) for member in stuck])}, which owns {first_few(waiting)}",
                 "none if a record takes that long to process; otherwise find where the consumer hangs, or restart it: "
                 f"quorumlog group describe {shlex.quote(name)} shows the offsets",
             )
 
 
-def _is_stuck(member: pb.GroupMember, before: GroupProgress, after: GroupProgress) -> bool:
-    """Judged per member, not per partition, because a busy member serves its partitions in turn."""
-    owned = _owned(member)
-    return (
-        any(one.member_id == member.member_id and _owned(one) == owned for one in before.members)
-        and any(before.lags.get(place) and after.lags.get(place) for place in owned)
-        and all(before.offsets.get(place) == after.offsets.get(place) for place in owned)
-    )
+def stuck_finding(diagnoses: Iterable[Diagnosis], group: str) -> Diagnosis | None:
+    """Return the finding that a member of this group does not get on, if there is one."""
+    return next((one for one in diagnoses if one.code == GROUP_STUCK and one.subject == f"group {group}"), None)
 
 
-def _owned(member: pb.GroupMember) -> list[TopicPartition]:
-    return [TopicPartition(place.topic, place.partition) for place in member.owned]
+def _at_least(seconds: float) -> str:
+    """Rounded down, from two minutes on to whole minutes."""
+    return in_words(seconds // 60 * 60 if seconds >= 120 else int(seconds))

@@ -7,6 +7,7 @@ from quorumlog.tools.diagnosis.backlogs import has_backlog, seconds_to_judge
 from quorumlog.tools.diagnosis.causes import Diagnosis
 from quorumlog.tools.diagnosis.findings import diagnoses_of
 from quorumlog.tools.diagnosis.sample import Sample
+from quorumlog.tools.diagnosis.stalls import Stalls
 from quorumlog.tools.diagnosis.view import View, view_of
 
 MEMORY_SECONDS: Final = 30.0
@@ -18,6 +19,11 @@ class History:
 
     def __init__(self) -> None:
         self._samples: deque[Sample] = deque()
+        self._stalls = Stalls()
+
+    def restart(self) -> None:
+        """After a pause, rates and backlogs are judged anew. A member that is still stalled keeps its time."""
+        self._samples.clear()
 
     @property
     def seconds_until_judged(self) -> float:
@@ -35,5 +41,6 @@ class History:
             samples.popleft()
         while sample.examination.coordinated.complete and not samples[0].examination.coordinated.complete:
             samples.popleft()  # a group that it lacks could not be judged
-        diagnoses = diagnoses_of(samples[0], sample)
+        self._stalls.add(sample)
+        diagnoses = diagnoses_of(samples[0], sample, self._stalls)
         return view_of(previous, sample, diagnoses), diagnoses

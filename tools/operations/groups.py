@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import Final
 
 from quorumlog.aio.admin import leaders_seconds
 from quorumlog.aio.archived import check_rewind
@@ -10,15 +11,20 @@ from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.managing import groups, losses
 from quorumlog.aio.managing.group_progress import Progress, progress_of
 from quorumlog.archive.location import Location
+from quorumlog.common.units import in_words
 from quorumlog.core.refusals import needing
 from quorumlog.descriptions import GroupSummary, MemberDescription
 from quorumlog.errors import ArchiveDamaged, GroupNotEmpty, OffsetOutOfRange, Retriable, UnknownGroup
 from quorumlog.proto.names import ROCKETMQ_GROUP
+from quorumlog.tools.diagnosis.stalls import owned_by
 from quorumlog.tools.notation.positions import Position, lookup_for
 from quorumlog.tools.notation.text import counted
 from quorumlog.tools.operations.action import Guard, Result, check_losses
 from quorumlog.tools.operations.archived import archived_notes, offsets_with_archive
 from quorumlog.tools.operations.offsets import choose_offsets, look_up
+
+SILENT_MEMBER_MS: Final = 60_000
+"""A group's state is `stable` even while a member hangs, so a description warns of a commit that is this old."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +74,13 @@ async def describe_group(client: Client, guard: Guard, name: str) -> Result[Desc
     if archived := sum(at.archived for at in progress.known):
         fix = "its consumers need archive= or --archive"
         notes.append(f"{archived:,} records of its lag are in an archive that the nodes do not serve; {fix}")
+    lagging = {(at.topic, at.partition) for at in progress.known if at.lag}
+    for member in group.members:
+        if member.commit_age_ms >= SILENT_MEMBER_MS and lagging.intersection(owned_by(member)):
+            silence = in_words(member.commit_age_ms // 60_000 * 60)
+            warnings.append(
+                f"{member.client_id!r} has a lag, and nothing was committed in its partitions for {silence}"
+            )
     members = [groups.member_of(member) for member in group.members]
     described = DescribedGroup(group.state, group.group_epoch, members, progress)
     return Result(described, warnings=warnings, notes=notes, unknown=progress.unknown(name))
