@@ -49,7 +49,7 @@ async def set_password(account: Account, arguments: Arguments, name: str) -> Jso
     """Change a password."""
     keep = str(arguments.given["keep_previous"]) if arguments.has("keep_previous") else 0
     await account.client.users.set_password(name, arguments.text("password"), keep_previous=keep, timeout=TIMEOUT)
-    return {"name": name}
+    return {"name": name} | ({"notice": "Log in with the new one."} if name == account.user and not keep else {})
 
 
 async def delete_user(account: Account, arguments: Arguments, name: str) -> Json:

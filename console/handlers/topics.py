@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from quorumlog.aio.activity.admin import ask_activity
 from quorumlog.aio.queueing.names import delayed_exchanges, is_stream
-from quorumlog.common.findings.archives import is_archive_group, only_archived
+from quorumlog.common.findings.archives import ARCHIVE_ID, is_archive_group, only_archived
 from quorumlog.common.text import first_few
 from quorumlog.console.accounts import TIMEOUT, Account
 from quorumlog.console.arguments import Arguments, Json
@@ -52,6 +52,7 @@ async def list_all(account: Account, arguments: Arguments) -> Json:
             "configs": dict(topic.configs),
             "records": records.get(topic.name),
             "has_unserved_archive": None if unserved is None else topic.name in unserved,
+            "serves_archive": ARCHIVE_ID in topic.configs,
             "queue": queues.get(topic.name),
             "exchange": exchanges.get(topic.name),
             **_statistics(statistics.get(topic.name), len(topic.partitions), bool(silent_nodes)),
@@ -114,6 +115,7 @@ def titled(handler: Callable[..., Awaitable[Json]]) -> Callable[..., Awaitable[J
     async def page(account: Account, arguments: Arguments, name: str) -> Json:
         result = await handler(account, arguments, name)
         result |= await archived(account, name)
+        result["serves_archive"] = ARCHIVE_ID in (await account.cluster.topic(name, TIMEOUT)).description.configs
         queue = None
         if name.startswith("amqp."):  # see stored_name
             with suppress(Retriable):
@@ -204,4 +206,4 @@ async def delete(account: Account, arguments: Arguments, name: str) -> Json:
     """Delete a topic."""
     guard = guard_of(arguments)
     result = await delete_topic(account.client, guard, name)
-    return {"topic": name, "deleted": not guard.dry_run} | preview_json(guard, result)
+    return {"topic": name, "deleted": not guard.dry_run} | preview_json(guard, result) | warnings_json(result)

@@ -1,6 +1,6 @@
 // The entry point, and the buttons and keys that all pages share.
 import { $, element, isPressed } from "./common.js";
-import { showEarlierWarning } from "./dialogs.js";
+import { showEarlierToast } from "./dialogs.js";
 import { openDialog } from "./forms.js";
 import { withLabels } from "./labels.js";
 import { keepFresh } from "./live.js";
@@ -20,6 +20,7 @@ document.addEventListener("click", ({ target }) => {
   if (button?.dataset.open) openDialog(button.dataset);
   if (button?.matches("[data-close]")) button.closest("dialog").close();
   if (button?.matches("#pause, #tail")) button.setAttribute("aria-pressed", !isPressed(button));
+  if (button?.matches("#menu")) button.ariaExpanded = button.ariaExpanded !== "true";
   if (button?.matches("#theme")) switchTheme();
 });
 
@@ -45,7 +46,7 @@ document.addEventListener("keydown", (event) => {
 });
 
 hideRefused(document);
-showEarlierWarning();
+showEarlierToast();
 if ($("#live")) keepFresh();
 if ($("#records")) showRecords();
 else $("#search")?.addEventListener("submit", searchList);

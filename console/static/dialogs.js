@@ -29,10 +29,19 @@ export function toast(text, tone) {
   setTimeout(() => notice.remove(), { bad: 20000, warn: 60000 }[tone] ?? 6000);
 }
 
-export const warnOnNextPage = (text) => sessionStorage.setItem("warning", text);
+const toastOnNextPage = (text, tone) => sessionStorage.setItem("toast", JSON.stringify([text, tone]));
 
-export function showEarlierWarning() {
-  const text = sessionStorage.getItem("warning");
-  sessionStorage.removeItem("warning");
-  if (text) toast(text, "warn");
+export const warnOnNextPage = (text) => toastOnNextPage(text, "warn");
+
+/** A change may end the user's own session. Its confirmation then belongs on the login page. */
+export function reloadWithToast() {
+  const notice = $("#toast p");
+  if (notice) toastOnNextPage(notice.textContent, notice.classList[1]);
+  location.reload();
+}
+
+export function showEarlierToast() {
+  const kept = sessionStorage.getItem("toast");
+  sessionStorage.removeItem("toast");
+  if (kept) toast(...JSON.parse(kept));
 }

@@ -1,5 +1,6 @@
 // Refreshes the element #live, and says so when it is not up to date.
 import { $, isWatched, notify, sleep } from "./common.js";
+import { reloadWithToast } from "./dialogs.js";
 import { localTime } from "./formats.js";
 import { hideRefused } from "./rights.js";
 
@@ -49,7 +50,7 @@ function showAge() {
 async function refresh() {
   try {
     const response = await fetch(location.href, { signal: AbortSignal.timeout(30000) });
-    if (response.status === 401 || (response.ok && $("[data-failed]"))) return location.reload();
+    if (response.status === 401 || (response.ok && $("[data-failed]"))) return reloadWithToast();
     const page = new DOMParser().parseFromString(await response.text(), "text/html");
     hideRefused(page);
     failure = response.ok ? undefined : $("#failure", page).textContent;

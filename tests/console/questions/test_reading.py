@@ -1,9 +1,12 @@
 """Searches by time, the live tail, deleting a topic that is in use, and figures that must not mislead."""
 
 import json
+import shutil
 from datetime import datetime
 
 import pytest
+
+from tests.harness.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -49,3 +52,41 @@ def test_a_period_has_the_records_of_the_command_line_and_a_tail_follows_a_new_t
     browser.find("#progress", "8 shown")
     assert all("new" in text for text in browser.texts("#rows summary"))
     assert http(f"{records}?until=end&cursor={bounded}", status=409)["error"]["code"] == "TOPIC_RECREATED"
+
+
+def test_deleting_an_archived_topic_names_its_readers_and_the_files_that_stay(client, run, visit, browser, tmp_path):
+    client.topics.create("audited")
+    with client.producer() as producer:
+        producer.send("audited", "secret")
+    run(f"archive run {tmp_path} audited --until-idle")
+    with client.consumer("audited", group="auditor") as consumer:
+        until(lambda: consumer.poll(timeout=0.1), "the group has read the record")
+        consumer.commit()
+        visit("/topics/audited/settings")
+        browser.click("button", "Delete topic")
+        question = browser.find("#consequence").text
+        assert "'auditor' (1 consumer)" in question
+        assert "archiver" in question
+        assert f"{tmp_path}/audited/" in question
+        browser.confirm(toast=f"{tmp_path}/audited/")
+    assert list(tmp_path.rglob("*.parquet"))
+    shutil.rmtree(tmp_path / "audited")
+    assert not list(tmp_path.rglob("*.parquet"))
+
+
+def test_a_hung_group_reads_stuck_and_a_limit_has_one_unit(client, visit, browser):
+    client.topics.create("hung.orders")
+    client.limits.set(prefix="hung.", stored_bytes=10_000)
+    with client.producer(compression=None) as producer:
+        producer.send("hung.orders", "x" * 12_000)
+    with client.consumer("hung.orders", group="hung", commit="manual") as consumer:
+        until(lambda: consumer.poll(timeout=0.1), "the member has its partition")
+        visit("/groups/hung")
+        browser.find(".stat", "Stuck")
+        visit("/groups?q=hung")
+        browser.find(".badge", "stuck")
+    until(lambda: any(one.count for one in client.limits.teams() if one.team == "hung."), "the bytes are counted")
+    visit("/quotas")
+    used, maximum = browser.find("tr", "hung.").find_elements("css selector", ".number")
+    assert (used.text[:2], used.text[-2:], maximum.text) == ("12", "kB", "10kB")
+    client.topics.delete("hung.orders")
