@@ -3,6 +3,7 @@
 The topology has its own version, so that short-lived queues and bindings do not invalidate pending topic changes.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
@@ -32,6 +33,14 @@ class Exchange(NamedTuple):
 
     definition: pb.AmqpExchange
     bindings: BindingIndex
+
+
+class Removal(NamedTuple):
+    """What goes when some bindings are removed."""
+
+    bindings: set[Binding]
+    exchanges: set[tuple[str, str]]
+    """The auto-delete exchanges that lose their last binding, by (virtual host, name)."""
 
 
 class Topology:
@@ -119,6 +128,29 @@ class Topology:
         """The bindings whose destination is this queue or exchange."""
         return list(self._bound_to.get((vhost, name, is_exchange), ()))
 
+    def bindings_of_exchange(self, vhost: str, name: str) -> list[Binding]:
+        """The bindings from and to an exchange."""
+        exchange = self.exchanges.get((vhost, name))
+        return [*exchange.bindings.all, *self._bound_to.get((vhost, name, True), ())] if exchange else []
+
+    def removal_of(self, bindings: Iterable[Binding]) -> Removal:
+        """An auto-delete exchange goes with its last binding, and takes the bindings to it along. Changes nothing."""
+        removal = Removal(set(), set())
+        removed_from = Counter[tuple[str, str]]()
+        pending = list(bindings)
+        while pending:
+            binding = pending.pop()
+            if binding in removal.bindings or not self.has(binding):
+                continue
+            removal.bindings.add(binding)
+            key = binding.vhost, binding.source
+            removed_from[key] += 1
+            source = self.exchanges.get(key)
+            if source and source.definition.auto_delete and removed_from[key] == len(source.bindings.all):
+                removal.exchanges.add(key)
+                pending += self._bound_to.get((*key, True), ())
+        return removal
+
     def apply(self, change: ChangeAmqp) -> None:
         """Apply a change. The caller has checked that it is based on the current `version`."""
         self.version += 1
@@ -203,14 +235,13 @@ class Topology:
 
     def _remove_exchange(self, vhost: str, name: str) -> list[Binding]:
         """Remove an exchange, and return the bindings from and to it for the caller to remove."""
-        exchange = self.exchanges.pop((vhost, name), None)
-        return [*exchange.bindings.all, *self._bound_to.get((vhost, name, True), ())] if exchange else []
+        bindings = self.bindings_of_exchange(vhost, name)
+        self.exchanges.pop((vhost, name), None)
+        return bindings
 
     def _unbind(self, bindings: Iterable[Binding]) -> None:
-        pending = list(bindings)
-        while pending:
-            if not self.has(binding := pending.pop()):
-                continue
+        removal = self.removal_of(bindings)
+        for binding in removal.bindings:
             destination = _destination(binding)
             del self._bound_to[destination][binding]
             if not self._bound_to[destination]:
@@ -219,8 +250,8 @@ class Topology:
             self._bindings_bytes -= _size_of(binding)
             if source := self.exchanges.get((binding.vhost, binding.source)):
                 source.bindings.remove(binding)
-                if source.definition.auto_delete and not source.bindings.all:
-                    pending += self._remove_exchange(binding.vhost, binding.source)
+        for key in removal.exchanges:
+            del self.exchanges[key]
 
     def describe(self) -> pb.AmqpTopology:
         """Return the whole topology, in sorted order."""
