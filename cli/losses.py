@@ -9,7 +9,7 @@ from quorumlog.cli.output import note, print_json
 from quorumlog.common.text import printable
 from quorumlog.core.existing import without_units
 from quorumlog.tools.notation.descriptions import periods_text
-from quorumlog.tools.operations.previews import NotConfirmed, Preview, sentence
+from quorumlog.tools.operations.previews import NotConfirmed, Preview, change_rows, loss_lines
 
 CONFIRM_OPTION = "--confirm {}"
 
@@ -48,11 +48,17 @@ def showing_refusal(arguments: argparse.Namespace) -> Iterator[None]:
         if arguments.output == "json":
             print_json(refusal.shown)
         else:
-            for row in refusal.shown["losses"]:
-                note(f"would destroy: {row['text']}")
-            for text in refusal.shown.get("consequences", ()):
-                note(text)
+            for line in _lines(refusal.shown):
+                note(line)
         raise
+
+
+def _lines(shown: dict[str, Any]) -> list[str]:
+    changes = [
+        f"change: {row['setting']} of {row['of']}, from {row['old'] or 'none'} to {row['new'] or 'none'}"
+        for row in change_rows(shown)
+    ]
+    return [*(f"would {line}" for line in changes + loss_lines(shown)), *shown.get("consequences", ())]
 
 
 def note_periods(configs: Mapping[str, str]) -> None:
@@ -73,10 +79,8 @@ def print_losses(arguments: argparse.Namespace, preview: Preview | None) -> None
     """End the text of a dry run."""
     if not arguments.dry_run or preview is None:
         return
-    for row in preview.losses:
-        print(printable(f"would destroy: {sentence(row)}"))
-    for text in preview.consequences:
-        print(printable(text))
+    for line in _lines(preview.to_json()):
+        print(printable(line))
     if preview.confirmation is not None:
         print(f"that is more than the command names, so it needs {CONFIRM_OPTION.format(preview.confirmation)}")
     elif preview.losses:

@@ -112,7 +112,7 @@ API: Final = (
     Endpoint(
         "POST", "/api/amqp/bindings", amqp.bind, "vhost source destination destination_type routing_key arguments"
     ),
-    Endpoint("DELETE", "/api/amqp/bindings/{binding}", amqp.unbind, "dry_run"),
+    Endpoint("DELETE", "/api/amqp/bindings/{binding}", amqp.unbind, _GUARD),
     Endpoint("POST", "/api/amqp/policies", policies.put, policies.PARAMETERS),
     Endpoint("DELETE", "/api/amqp/policies", policies.delete, f"vhost name {_GUARD}"),
     Endpoint("POST", "/api/amqp/vhosts", amqp.create_vhost, "name default_queue_type"),

@@ -4240,6 +4240,26 @@ class PreviewLossRequest(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class Policies(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        POLICIES_FIELD_NUMBER: _builtins.int
+        @_builtins.property
+        def policies(self) -> _containers.RepeatedCompositeFieldContainer[Global___AmqpPolicy]:
+            """of one virtual host"""
+
+        def __init__(
+            self,
+            *,
+            policies: _abc.Iterable[Global___AmqpPolicy] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["policies", b"policies"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     DELETE_TOPIC_FIELD_NUMBER: _builtins.int
     ALTER_TOPIC_FIELD_NUMBER: _builtins.int
     DELETE_RECORDS_FIELD_NUMBER: _builtins.int
@@ -4250,6 +4270,7 @@ class PreviewLossRequest(_message.Message):
     RESET_GROUP_FIELD_NUMBER: _builtins.int
     CHANGE_AMQP_FIELD_NUMBER: _builtins.int
     DELETE_VHOST_FIELD_NUMBER: _builtins.int
+    SET_POLICIES_FIELD_NUMBER: _builtins.int
     delete_vhost: _builtins.str
     @_builtins.property
     def delete_topic(self) -> Global___DeleteTopicRequest: ...
@@ -4273,7 +4294,11 @@ class PreviewLossRequest(_message.Message):
     def reset_group(self) -> Global___PreviewLossRequest.Offsets: ...
     @_builtins.property
     def change_amqp(self) -> Global___ChangeAmqpTopologyRequest:
-        """delete_exchange, delete_queue, set_policy or delete_policy"""
+        """delete_exchange, delete_queue, unbind, set_policy or delete_policy"""
+
+    @_builtins.property
+    def set_policies(self) -> Global___PreviewLossRequest.Policies:
+        """what they do together"""
 
     def __init__(
         self,
@@ -4288,12 +4313,13 @@ class PreviewLossRequest(_message.Message):
         reset_group: Global___PreviewLossRequest.Offsets | None = ...,
         change_amqp: Global___ChangeAmqpTopologyRequest | None = ...,
         delete_vhost: _builtins.str = ...,
+        set_policies: Global___PreviewLossRequest.Policies | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["alter_queue", b"alter_queue", "alter_topic", b"alter_topic", "call", b"call", "change_amqp", b"change_amqp", "delete_group", b"delete_group", "delete_queue", b"delete_queue", "delete_records", b"delete_records", "delete_topic", b"delete_topic", "delete_vhost", b"delete_vhost", "purge_queue", b"purge_queue", "reset_group", b"reset_group"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["alter_queue", b"alter_queue", "alter_topic", b"alter_topic", "call", b"call", "change_amqp", b"change_amqp", "delete_group", b"delete_group", "delete_queue", b"delete_queue", "delete_records", b"delete_records", "delete_topic", b"delete_topic", "delete_vhost", b"delete_vhost", "purge_queue", b"purge_queue", "reset_group", b"reset_group", "set_policies", b"set_policies"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alter_queue", b"alter_queue", "alter_topic", b"alter_topic", "call", b"call", "change_amqp", b"change_amqp", "delete_group", b"delete_group", "delete_queue", b"delete_queue", "delete_records", b"delete_records", "delete_topic", b"delete_topic", "delete_vhost", b"delete_vhost", "purge_queue", b"purge_queue", "reset_group", b"reset_group"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alter_queue", b"alter_queue", "alter_topic", b"alter_topic", "call", b"call", "change_amqp", b"change_amqp", "delete_group", b"delete_group", "delete_queue", b"delete_queue", "delete_records", b"delete_records", "delete_topic", b"delete_topic", "delete_vhost", b"delete_vhost", "purge_queue", b"purge_queue", "reset_group", b"reset_group", "set_policies", b"set_policies"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["delete_topic", "alter_topic", "delete_records", "delete_queue", "alter_queue", "purge_queue", "delete_group", "reset_group", "change_amqp", "delete_vhost"]  # noqa: Y015
+    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["delete_topic", "alter_topic", "delete_records", "delete_queue", "alter_queue", "purge_queue", "delete_group", "reset_group", "change_amqp", "delete_vhost", "set_policies"]  # noqa: Y015
     _WhichOneofArgType_call: _TypeAlias = _typing.Literal["call", b"call"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_call) -> _WhichOneofReturnType_call | None: ...
 
@@ -4354,6 +4380,8 @@ class Loss(_message.Message):
         BINDINGS: Loss._Kind.ValueType  # 10
         DEAD_LETTER_ROUTE: Loss._Kind.ValueType  # 11
         ALTERNATE_ROUTE: Loss._Kind.ValueType  # 12
+        CHANGE: Loss._Kind.ValueType  # 13
+        """no loss: the owner's settings in effect go from `before` to `after`"""
 
     class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
     UNKNOWN: Loss.Kind.ValueType  # 0
@@ -4375,6 +4403,8 @@ class Loss(_message.Message):
     BINDINGS: Loss.Kind.ValueType  # 10
     DEAD_LETTER_ROUTE: Loss.Kind.ValueType  # 11
     ALTERNATE_ROUTE: Loss.Kind.ValueType  # 12
+    CHANGE: Loss.Kind.ValueType  # 13
+    """no loss: the owner's settings in effect go from `before` to `after`"""
 
     class _Owner:
         ValueType = _typing.NewType("ValueType", _builtins.int)
@@ -4416,6 +4446,60 @@ class Loss(_message.Message):
     AT_MOST: Loss.Precision.ValueType  # 1
     ABOUT: Loss.Precision.ValueType  # 2
 
+    @_typing.final
+    class Settings(_message.Message):
+        """Settings in effect, whether they come from a declaration, a policy or a default."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        @_typing.final
+        class ValuesEntry(_message.Message):
+            DESCRIPTOR: _descriptor.Descriptor
+
+            KEY_FIELD_NUMBER: _builtins.int
+            VALUE_FIELD_NUMBER: _builtins.int
+            key: _builtins.str
+            value: _builtins.str
+            def __init__(
+                self,
+                *,
+                key: _builtins.str = ...,
+                value: _builtins.str = ...,
+            ) -> None: ...
+            _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+            def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+            _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+            def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+            def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+        VALUES_FIELD_NUMBER: _builtins.int
+        DEFAULTS_FIELD_NUMBER: _builtins.int
+        QUEUE_FIELD_NUMBER: _builtins.int
+        @_builtins.property
+        def values(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+            """only those that change; one that is missing is not set"""
+
+        @_builtins.property
+        def defaults(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+            """the names among them that nobody has set"""
+
+        @_builtins.property
+        def queue(self) -> Global___QueuePolicy:
+            """instead, all those of a work queue"""
+
+        def __init__(
+            self,
+            *,
+            values: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+            defaults: _abc.Iterable[_builtins.str] | None = ...,
+            queue: Global___QueuePolicy | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["queue", b"queue"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["defaults", b"defaults", "queue", b"queue", "values", b"values"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     KIND_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
@@ -4424,6 +4508,9 @@ class Loss(_message.Message):
     PRECISION_FIELD_NUMBER: _builtins.int
     IS_NAMED_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    IS_DEAD_LETTERED_FIELD_NUMBER: _builtins.int
+    BEFORE_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
     kind: Global___Loss.Kind.ValueType
     owner: Global___Loss.Owner.ValueType
     """whose loss it is"""
@@ -4436,6 +4523,13 @@ class Loss(_message.Message):
     is_named: _builtins.bool
     """the call names it, so a user need not confirm it"""
     reason: _builtins.str
+    """for a counted kind: when or how it is lost, to end a sentence with"""
+    is_dead_lettered: _builtins.bool
+    """the messages leave their queue as dead letters, and are not dropped"""
+    @_builtins.property
+    def before(self) -> Global___Loss.Settings: ...
+    @_builtins.property
+    def after(self) -> Global___Loss.Settings: ...
     def __init__(
         self,
         *,
@@ -4447,10 +4541,13 @@ class Loss(_message.Message):
         precision: Global___Loss.Precision.ValueType = ...,
         is_named: _builtins.bool = ...,
         reason: _builtins.str = ...,
+        is_dead_lettered: _builtins.bool = ...,
+        before: Global___Loss.Settings | None = ...,
+        after: Global___Loss.Settings | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "before", b"before"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "is_named", b"is_named", "kind", b"kind", "name", b"name", "owner", b"owner", "precision", b"precision", "reason", b"reason", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "before", b"before", "count", b"count", "is_dead_lettered", b"is_dead_lettered", "is_named", b"is_named", "kind", b"kind", "name", b"name", "owner", b"owner", "precision", b"precision", "reason", b"reason", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

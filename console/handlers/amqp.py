@@ -149,11 +149,13 @@ async def bind(account: Account, arguments: Arguments) -> Json:
 
 async def unbind(account: Account, arguments: Arguments, binding: str) -> Json:
     """Remove the binding with this id."""
+    guard = guard_of(arguments)
     for one in (await account.client.amqp.describe(timeout=TIMEOUT)).bindings:
         if _binding_id(one) == binding:
-            if arguments.flag("dry_run"):
-                return {"deleted": False, "dry_run": True, "binding": binding_json(one)}
-            if not await account.client.amqp.unbind(**asdict(one), timeout=TIMEOUT):
+            result = await operations.unbind(account.client, guard, one)
+            if guard.dry_run:
+                return {"deleted": False, "binding": binding_json(one)} | preview_json(guard, result)
+            if not result.value:
                 raise invalid("the binding was not removed", "if it is still listed, unbind it with an AMQP client")
             return {"deleted": True}
     raise not_found("there is no such binding", "it may have been removed already")

@@ -53,12 +53,6 @@ class Edit[State]:
         return state
 
 
-def change_rows(old: Json, new: Json) -> list[Json]:
-    """Return the rows of a preview: each setting that differs, with both values."""
-    names = [name for name in old | new if old.get(name) != new.get(name)]
-    return [{"setting": name, "old": old.get(name), "new": new.get(name)} for name in names]
-
-
 def _differ(value: object, seen: object) -> bool:
     """A browser holds every number as a float, and a tuple as a list."""
     return bool(json.loads(json.dumps(value), parse_int=float) != json.loads(json.dumps(seen), parse_int=float))

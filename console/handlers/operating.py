@@ -25,7 +25,12 @@ def preview_json(guard: Guard, result: Result[Any]) -> Json:
 def with_losses(plan: Json, previewed: Json) -> Json:
     """Join a dry run's own `effects` and `confirmed` with those of its preview."""
     effects = [*previewed["effects"], *plan["effects"]]
-    return plan | previewed | {"effects": effects, "confirmed": plan["confirmed"] | previewed["confirmed"]}
+    return (
+        {"changes": []}
+        | plan
+        | previewed
+        | {"effects": effects, "confirmed": plan["confirmed"] | previewed["confirmed"]}
+    )
 
 
 def warnings_json(result: Result[Any]) -> Json:

@@ -11,11 +11,11 @@ from quorumlog.console.accounts import TIMEOUT, Account
 from quorumlog.console.arguments import OFFSET_MAX, Arguments, Json, whole_number
 from quorumlog.console.errors import invalid, not_found
 from quorumlog.console.handlers.amqp import plain
-from quorumlog.console.handlers.editing import Edit, change_rows
+from quorumlog.console.handlers.editing import Edit
 from quorumlog.console.handlers.operating import guard_of, preview_json, warnings_json, with_losses
 from quorumlog.node.util.patterns import matcher
-from quorumlog.tools.notation.descriptions import periods_in_words
 from quorumlog.tools.operations import amqp as operations
+from quorumlog.tools.operations.action import Result
 from quorumlog.tools.operations.policy_remarks import policy_kind, policy_remarks
 
 _FIELDS: Final = ("name", "pattern", "apply_to", "priority", "definition")
@@ -58,9 +58,12 @@ async def put(account: Account, arguments: Arguments) -> Json:
             raise invalid(f"there is a policy {name!r} already", "delete it, or choose another name")
         return found.get(old_name)
 
+    async def set_policy(old: AmqpPolicy | None, new: AmqpPolicy) -> Result[operations.PolicySet]:
+        matched = _matched(topology, new)
+        return await operations.set_policy(account.client, guard, new, replaces=old, is_edit=is_edit, matched=matched)
+
     async def write(old: AmqpPolicy | None) -> Json:
-        new = _wanted(arguments, vhost, old if is_edit else None)
-        result = await operations.set_policy(account.client, guard, new, replaces=old, matched=_matched(topology, new))
+        result = await set_policy(old, _wanted(arguments, vhost, old if is_edit else None))
         return {"created": result.value.created and not is_edit} | warnings_json(result)
 
     fields = [name for name in _FIELDS if name in arguments.given or not is_edit]
@@ -70,10 +73,9 @@ async def put(account: Account, arguments: Arguments) -> Json:
     old = await edit.current()
     new = _wanted(arguments, vhost, old if is_edit else None)
     check_policy_definition(new.definition)
-    result = await operations.set_policy(account.client, guard, new, replaces=old, matched=_matched(topology, new))
+    result = await set_policy(old, new)
     plan = {
         "name": new.name,
-        "changes": change_rows(_settings(old) if old else {}, _settings(new)),
         "effects": [*_reach(topology, new, old_name), *result.warnings],
         "confirmed": edit.confirmed(old),
     }
@@ -95,13 +97,6 @@ def _wanted(arguments: Arguments, vhost: str, old: AmqpPolicy | None) -> AmqpPol
         priority=-magnitude if priority.startswith("-") else magnitude,
         definition=arguments.mapping("definition"),
     )
-
-
-def _settings(policy: AmqpPolicy) -> Json:
-    settings = plain(policy)
-    definition = settings.pop("definition")
-    words = periods_in_words(definition)
-    return settings | {key: f"{value} ({words[key]})" if key in words else value for key, value in definition.items()}
 
 
 def _matched(topology: AmqpTopology, policy: AmqpPolicy) -> list[AmqpQueue]:

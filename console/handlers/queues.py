@@ -18,7 +18,7 @@ from quorumlog.console.errors import invalid
 from quorumlog.console.figures.queue_rates import Rates
 from quorumlog.console.handlers import amqp, connections, jobs
 from quorumlog.console.handlers.editing import Edit
-from quorumlog.console.handlers.operating import guard_of, preview_json
+from quorumlog.console.handlers.operating import guard_of, preview_json, with_losses
 from quorumlog.core.queues.setting_kinds import COUNT, QUEUE, TAGS
 from quorumlog.core.queues.settings import SETTING_NAMES, SETTINGS, QueueChanges, info_of
 from quorumlog.errors import Retriable
@@ -238,10 +238,14 @@ async def alter(account: Account, arguments: Arguments, name: str) -> Json:
         return (await read_for_altering(account.client, guard, name, arguments.vhost())).value
 
     edit = Edit(arguments, f"queue {name!r}", settings, read, lambda queue: asdict(info_of(queue)))
-    result = await (change() if guard.dry_run else edit.apply(lambda old: change(expected=old.policy)))
-    if result.value.info is None:
-        return {"name": result.value.stored_as} | preview_json(guard, result)
-    return asdict(result.value.info)
+    if guard.dry_run:
+        old = await edit.current()
+        result = await change()
+        plan = {"name": result.value.stored_as, "effects": [], "confirmed": edit.confirmed(old)}
+        return with_losses(plan, preview_json(guard, result))
+    info = (await edit.apply(lambda old: change(expected=old.policy))).value.info
+    assert info is not None
+    return asdict(info)
 
 
 async def delete(account: Account, arguments: Arguments, name: str) -> Json:

@@ -1,6 +1,5 @@
 """Shows and changes the settings of a topic."""
 
-from collections.abc import Collection
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -8,12 +7,11 @@ from typing import Final
 from quorumlog.console.accounts import TIMEOUT, Account
 from quorumlog.console.arguments import Arguments, Json
 from quorumlog.console.errors import invalid
-from quorumlog.console.handlers.editing import Edit, change_rows
+from quorumlog.console.handlers.editing import Edit
 from quorumlog.console.handlers.operating import guard_of, preview_json, warnings_json, with_losses
-from quorumlog.console.rendering import setting
 from quorumlog.descriptions import ConfigEntry, TopicDescription
 from quorumlog.node.metadata.configs import CONFIGS
-from quorumlog.tools.notation.descriptions import periods_in_words, topic_json
+from quorumlog.tools.notation.descriptions import topic_json
 from quorumlog.tools.operations.action import Result
 from quorumlog.tools.operations.topic_configs import config_remarks
 from quorumlog.tools.operations.topics import alter_topic
@@ -57,23 +55,10 @@ async def alter(account: Account, arguments: Arguments, name: str) -> Json:
         return topic_json(result.value) | warnings_json(result)
     old = await edit.current()
     result = await write(old)
-    plan = {
-        "changes": change_rows(_shown(old, given), _shown(result.value, given)),
-        "effects": result.warnings,
-        "confirmed": edit.confirmed(old),
-    }
+    plan = {"effects": result.warnings, "confirmed": edit.confirmed(old)}
     return with_losses(plan, preview_json(guard, result))
 
 
 def given_configs(arguments: Arguments) -> dict[str, str]:
     """Return the `configs` that have a value."""
     return {name: str(value).strip() for name, value in arguments.mapping("configs").items() if value not in (None, "")}
-
-
-def _shown(topic: TopicDescription, names: Collection[str]) -> Json:
-    values = {name: topic.configs.get(name, CONFIGS[name].default) for name in names}
-    words = periods_in_words(values)
-    return {
-        name: (words.get(name) or setting(value, name) or "empty") + ("" if name in topic.configs else " (default)")
-        for name, value in values.items()
-    }

@@ -130,7 +130,7 @@ async function send(form, submitter) {
     } catch (error) {
       if (!error.confirmed) throw error;
       if (error.room || preview === undefined) { // only the refusal's own code has room for more
-        plan = { ...plan, effects: error.effects, confirmed: { ...plan.confirmed, ...error.confirmed } };
+        plan = { ...plan, effects: error.effects, changes: error.changes ?? plan.changes, confirmed: { ...plan.confirmed, ...error.confirmed } };
         continue;
       }
     }

@@ -1,6 +1,6 @@
 """Policies. The leader of `__cluster` works out their effect and logs it, so that `apply` matches no pattern."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from copy import copy
 from functools import lru_cache
 from typing import Any, Final
@@ -124,13 +124,20 @@ def _check_storable(catalogue: CatalogueState, policy: pb.AmqpPolicy) -> None:
 
 def set_policy(catalogue: CatalogueState, policy: pb.AmqpPolicy, change: ChangeAmqp) -> None:
     """Add or replace a policy. Raises AmqpError."""
-    _check_storable(catalogue, policy)
-    before = catalogue.amqp.policies_of(policy.vhost)
-    if len(after := {**before, policy.name: policy}) > POLICIES_MAX:
-        raise refused(f"vhost {policy.vhost!r} already has {POLICIES_MAX} policies: delete or merge some")
-    if before.get(policy.name) != policy:
-        change.put.policies.append(policy)
-        _reapply(catalogue, policy.vhost, {policy.name}, after, change)
+    set_policies(catalogue, policy.vhost, [policy], change)
+
+
+def set_policies(catalogue: CatalogueState, vhost: str, policies: Sequence[pb.AmqpPolicy], change: ChangeAmqp) -> None:
+    """Add or replace policies of one virtual host in one step. Raises AmqpError."""
+    for policy in policies:
+        _check_storable(catalogue, policy)
+    before = catalogue.amqp.policies_of(vhost)
+    changed = {policy.name: policy for policy in policies if before.get(policy.name) != policy}
+    if len(after := {**before, **changed}) > POLICIES_MAX:
+        raise refused(f"vhost {vhost!r} already has {POLICIES_MAX} policies: delete or merge some")
+    if changed:
+        change.put.policies.extend(changed.values())
+        _reapply(catalogue, vhost, set(changed), after, change)
 
 
 def replace_policy(catalogue: CatalogueState, old: pb.AmqpPolicy, new: pb.AmqpPolicy, change: ChangeAmqp) -> None:

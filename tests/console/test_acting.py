@@ -184,7 +184,9 @@ def test_settings_are_saved_together_and_a_stale_one_is_refused(browser, visit, 
     browser.fill("main", **{"configs:retention.ms": "9d\n"})
     browser.find("main .notice", "changed meanwhile")
     browser.click("button", "Save")
-    assert preview(browser) == [["max.message.bytes", "1MiB (default)", "2MiB"], ["retention.ms", "30 days", "9 days"]]
+    changes = {setting: values for _, setting, *values in preview(browser)}
+    assert changes["max.message.bytes"] == ["1MiB (default)", "2MiB"]
+    assert changes["retention.ms"] == ["30 days", "9 days"]
     browser.confirm()
     wanted = {"max.message.bytes": str(2 << 20), "retention.ms": str(9 * 86_400_000), "retention.bytes": str(1 << 30)}
     until(lambda: client.topics.describe("orders").configs == wanted, "both are saved")
@@ -240,7 +242,7 @@ def test_a_renamed_policy_replaces_the_old_one_and_keeps_its_queues(browser, vis
     visit("/policies?vhost=shop")
     client.amqp.set_policy("old", "^carts", {"max-length": 6}, vhost="shop")
     browser.submit("Edit", name="new")
-    assert preview(browser) == [["name", "old", "new"]]
+    assert preview(browser) == [["queue /shop/carts", "policy", "old", "new"], ["policy new", "name", "old", "new"]]
     browser.confirm()
     browser.find("td b", "new")
     topology = client.amqp.describe()

@@ -184,6 +184,7 @@ def test_edit_a_queue_and_take_single_dead_letters(browser, visit, client, http,
     browser.submit("Create queue", name="mail", max_length="9", max_running="0")
     browser.find(".notice", "paused")
     browser.submit("Edit", lease="2m", max_length="none", max_running="none", rate="90/s")
+    browser.confirm()
     browser.find("td", "90/s")
     browser.find("td", "2 min")
     assert client.queues.describe("mail").max_length is None

@@ -1,18 +1,22 @@
 """AMQP's exchanges, policies and virtual hosts."""
 
 from collections.abc import Collection, Sequence
-from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
+from functools import partial
+from math import inf
+from typing import Final
 
 from quorumlog.aio.client import Client
 from quorumlog.aio.managing import losses
-from quorumlog.aio.managing.amqp import AmqpPolicy, AmqpQueue
+from quorumlog.aio.managing.amqp import AmqpBinding, AmqpPolicy, AmqpQueue
 from quorumlog.common.amqp.arguments import STREAM
-from quorumlog.errors import AmqpRefused, LimitExceeded
+from quorumlog.errors import AmqpRefused, InvalidRequest, LimitExceeded
 from quorumlog.tools.definitions.plan import Plan
 from quorumlog.tools.operations.action import Guard, Result, check_losses
 from quorumlog.tools.operations.policy_remarks import policy_remarks
-from quorumlog.tools.operations.previews import Preview
+from quorumlog.tools.operations.previews import Loss, Preview
+
+_REMOVED_AT_ONCE: Final = (Loss.JOBS, Loss.RECORDS, Loss.UNREAD, Loss.UNARCHIVED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,23 +35,18 @@ async def set_policy(
     policy: AmqpPolicy,
     *,
     replaces: AmqpPolicy | None = None,
+    is_edit: bool = False,
     matched: Collection[AmqpQueue] | None = None,
 ) -> Result[PolicySet]:
     """Add or replace a policy.
 
     Args:
         replaces: the policy as it was read, perhaps under another name. The node refuses if it has changed since.
+        is_edit: whether the user has chosen to change `replaces`. Otherwise the preview lists it as lost.
         matched: the queues that the pattern matches, for exact warnings. Only the server's extra can match patterns.
     """
-    call = losses.set_policy(
-        policy.name,
-        policy.pattern,
-        policy.definition,
-        apply_to=policy.apply_to,
-        priority=policy.priority,
-        vhost=policy.vhost,
-    )
-    if replaces is not None and replaces.name != policy.name:
+    call = losses.set_policy(policy)
+    if replaces is not None and is_edit:
         call.change_amqp.replaces.name = replaces.name
     preview = await check_losses(client, guard, call)
     warnings = list(policy_remarks(policy.apply_to, policy.definition, matched))
@@ -85,6 +84,14 @@ async def delete_exchange(client: Client, guard: Guard, vhost: str, name: str) -
     return Result(await client.amqp.delete_exchange(name, vhost=vhost, timeout=guard.timeout), preview)
 
 
+async def unbind(client: Client, guard: Guard, binding: AmqpBinding) -> Result[bool]:
+    """Remove a binding. The value says whether it existed."""
+    preview = await check_losses(client, guard, losses.unbind(binding))
+    if guard.dry_run:
+        return Result(bool(preview.losses), preview)
+    return Result(await client.amqp.unbind(**asdict(binding), timeout=guard.timeout), preview)
+
+
 async def delete_policy(client: Client, guard: Guard, vhost: str, name: str) -> Result[bool]:
     """Delete a policy. The value says whether it existed."""
     preview = await check_losses(client, guard, losses.delete_policy(vhost, name))
@@ -104,12 +111,51 @@ async def delete_vhost(client: Client, guard: Guard, name: str) -> Result[bool]:
 
 
 async def preview_imported_policies(client: Client, guard: Guard, plan: Plan) -> Preview:
-    """An imported policy applies to the queues that exist, and may lower their limits."""
+    """Imported policies apply to the queues and exchanges that exist, and replace those of the same names."""
+    policies = [AmqpPolicy(**arguments) for _, arguments in plan.steps["policies"]]
+    policies.sort(key=lambda policy: policy.priority, reverse=True)  # the order of the import
     rows = []
-    if plan.steps["policies"]:
-        in_use = {queue.vhost for queue in (await client.amqp.describe(timeout=guard.timeout)).queues}
-        for _, policy in plan.steps["policies"]:
-            if policy["vhost"] in in_use:
-                with suppress(AmqpRefused, LimitExceeded):  # the import reports it as refused
-                    rows += await losses.ask_losses(client._cluster, losses.set_policy(**policy), guard.timeout)
+    if policies:
+        topology = await client.amqp.describe(timeout=guard.timeout)
+        for vhost in topology.vhosts:
+            existing = {policy.name for policy in topology.policies if policy.vhost == vhost}
+            rows += await _imported_into(client, guard, [one for one in policies if one.vhost == vhost], existing)
     return Preview(losses.Call(), rows)
+
+
+async def _imported_into(
+    client: Client, guard: Guard, policies: Sequence[AmqpPolicy], existing: Collection[str]
+) -> list[Loss]:
+    """What setting these policies of one virtual host, in this order, comes to. `existing` are its policies' names."""
+    ask = partial(losses.ask_losses, client._cluster, timeout=guard.timeout)
+    accepted: list[AmqpPolicy] = []
+    separately = []
+    lowest_priority = -inf
+    for policy in policies:
+        if policy.priority < lowest_priority:
+            break
+        try:
+            separately += await ask(losses.set_policy(policy))
+            accepted.append(policy)
+        except AmqpRefused, LimitExceeded:  # the import reports it as refused, and leaves out all lower ones
+            lowest_priority = policy.priority
+    if len(accepted) < 2:
+        return separately
+    try:
+        rows = await ask(losses.set_policies(accepted))
+    except AmqpRefused, LimitExceeded:  # together they are too many, so the import will stop somewhere
+        return separately
+    except InvalidRequest:  # until 0.10: older nodes preview one policy at a time
+        return separately
+    # A replaced policy may leave a queue to a lower one, whose limits apply until the import has replaced that too.
+    for count, policy in enumerate(accepted[:-1], 1):
+        if policy.name in existing:
+            listed = {(row.kind, row.name): row for row in rows}
+            for row in await ask(losses.set_policies(accepted[:count])):
+                if row.kind not in _REMOVED_AT_ONCE or not row.count:
+                    continue
+                if (known := listed.get((row.kind, row.name))) is None:
+                    rows.append(row)
+                elif row.count > known.count:
+                    known.CopyFrom(row)
+    return rows

@@ -4,17 +4,18 @@ A confirmation covers what was shown, and nothing that has appeared or grown sin
 that the call does not name.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from hashlib import sha256
 from typing import Any, Final
 
-from quorumlog.common.text import and_more
+from quorumlog.common.text import and_more, first_few
 from quorumlog.errors import QuorumlogError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.tools.notation.confirmation import Confirmation
 from quorumlog.tools.notation.descriptions import periods_text
+from quorumlog.tools.notation.settings import differences
 
 Loss = pb.Loss
 
@@ -79,7 +80,8 @@ class Preview:
 
     def to_json(self) -> dict[str, Any]:
         """Return the keys that every dry run and refusal has."""
-        shown = {"losses": [_row_json(row) for row in self.losses], "confirm": self.confirmation}
+        losses = [_row_json(row) for row in self.losses]
+        shown = {"losses": losses, "differences": self._differences(), "confirm": self.confirmation}
         return shown | ({"consequences": list(self.consequences)} if self.consequences else {})
 
     def require(self, given: str | None, option: str) -> None:
@@ -105,6 +107,15 @@ class Preview:
         message = f"nothing was changed, because {reason}{texts and ': '}{texts}"
         hint = f"{advice}, add {option.format(shown['confirm'])}"
         raise NotConfirmed(message + periods_text(self.call.alter_topic.set), hint, shown)
+
+    def _differences(self) -> list[dict[str, Any]]:
+        """The settings in effect that change. What a policy reaches comes before the policy, which the user knows."""
+        changes = (row for row in self.rows if row.kind == Loss.CHANGE)
+        return [
+            {"owner": _owner_kind(row), "name": row.name, "setting": setting, "old": old, "new": new}
+            for row in sorted(changes, key=lambda row: row.owner == Loss.POLICY)
+            for setting, old, new in differences(row.before, row.after)
+        ]
 
     def _is_allowed(self, confirmed: Confirmation | None) -> bool:
         if confirmed is None:
@@ -145,16 +156,23 @@ class Preview:
         return sum(row.count for row in self._unnamed() if row.kind in kinds)
 
     def _digest(self) -> str:
-        """It includes the readers that lose nothing just now, so that it stays the same while they work."""
+        """It includes the readers that lose nothing just now, so that it stays the same while they work.
+
+        It includes the changed settings only of those with a loss, since a policy may match queues that come and go.
+        """
+        at_stake = [row for row in self.rows if row.kind != Loss.CHANGE]
         owners = {
-            (row.kind, row.owner, row.name, row.topic, 0 if row.kind in _MESSAGES else row.count) for row in self.rows
+            (row.kind, row.owner, row.name, row.topic, 0 if row.kind in _MESSAGES else row.count, _fate(row))
+            for row in at_stake
         }
+        names = {(_owner_kind(row), row.name) for row in at_stake}
+        changed = [one for one in self._differences() if (one["owner"], one["name"]) in names]
         call = pb.PreviewLossRequest()
         call.CopyFrom(self.call)
         for field in ("delete_records", "reset_group"):
             if call.WhichOneof("call") == field:  # a time or "end" means other offsets at each run
                 getattr(call, field).ClearField("by_partition")
-        seen = ascii((sorted(owners), self.subject))
+        seen = ascii((sorted(owners), changed, self.subject))
         return sha256(call.SerializeToString(deterministic=True) + seen.encode()).hexdigest()[:6]
 
 
@@ -163,42 +181,78 @@ def sentence(row: Loss) -> str:
     if row.kind == Loss.UNKNOWN:
         return f"an unknown amount{f' of {_owner(row)}' if row.name else ''}: {row.reason}"
     if row.kind == Loss.GUARDED:
-        return f"guarded data of {_owner(row)}: {row.reason}"
+        topic = f" in topic {row.topic!r}" if row.topic else ""
+        what = "messages" if row.owner == Loss.QUEUE else "guarded data"
+        return f"{what} of {_owner(row)}{topic}: {row.reason}"
     is_backlog = row.is_named and row.kind in (Loss.UNREAD, Loss.UNARCHIVED)  # the records themselves stay
     is_sum = not row.name and row.kind == Loss.UNREAD and row.owner == Loss.GROUP
     template = (_BACKLOG if is_backlog else _COUNTED[row.kind]) + ", added up over all such groups" * is_sum
-    return template.format(
+    text = template.format(
         count=f"{_PRECISIONS[row.precision]}{row.count:,}",
         s="" if row.count == 1 else "s",
         owner=_owner(row),
         topic=f" of topic {row.topic!r}" if row.topic else "",
     )
+    return text + row.reason
+
+
+def _fate(row: Loss) -> str:
+    """When or how a counted loss happens. The reason for an unknown amount may change from one try to the next."""
+    return "" if row.kind == Loss.UNKNOWN else row.reason
+
+
+def _owner_kind(row: Loss) -> str:
+    return Loss.Owner.Name(row.owner).lower()
 
 
 def _owner(row: Loss) -> str:
     if row.owner == Loss.MQTT_SESSIONS:
         return "the selected MQTT sessions" if row.is_named else "an MQTT session"
-    kind = Loss.Owner.Name(row.owner).lower()
+    kind = _owner_kind(row)
     return f"{kind} {row.name!r}" if row.name else f"some {kind} that this user may not describe"
 
 
 def _row_json(row: Loss) -> dict[str, Any]:
     return {
         "kind": Loss.Kind.Name(row.kind).lower(),
-        "owner": Loss.Owner.Name(row.owner).lower(),
+        "owner": _owner_kind(row),
         "name": row.name or None,
         "topic": row.topic or None,
         "count": None if row.kind in (Loss.UNKNOWN, Loss.GUARDED) else row.count,
         "precision": Loss.Precision.Name(row.precision).lower(),
         "named": row.is_named,
+        "dead_lettered": row.is_dead_lettered,
         "text": sentence(row),
     }
 
 
+def loss_lines(shown: dict[str, Any]) -> list[str]:
+    """Return a line for each loss in a preview's JSON, to follow "would"."""
+    return [f"{_verb(row)}: {row['text']}" for row in shown["losses"]]
+
+
+def _verb(row: dict[str, Any]) -> str:
+    if row["dead_lettered"]:
+        return "dead-letter"
+    return "put at risk" if row["kind"] == "guarded" and row["owner"] != "topic" else "destroy"
+
+
+def change_rows(shown: dict[str, Any]) -> list[dict[str, str | None]]:
+    """Return the differences in a preview's JSON as a table. Those that several queues share take one row."""
+    owners = defaultdict[tuple[str, str, str | None, str | None], list[str]](list)
+    for one in shown["differences"]:
+        owners[one["owner"], one["setting"], one["old"], one["new"]].append(one["name"])
+    return [
+        {"of": f"{kind}{'s' * (len(names) > 1)} {first_few(names)}", "setting": setting, "old": old, "new": new}
+        for (kind, setting, old, new), names in owners.items()
+    ]
+
+
 def for_forms(shown: dict[str, Any], code: str) -> dict[str, Any]:
     """Add to a preview's JSON the sentences that the console shows, and the fields that it sends if the user agrees."""
-    effects = [f"Would destroy: {row['text']}" for row in shown["losses"]]
+    effects = [f"Would {line}" for line in loss_lines(shown)]
     effects += shown.get("consequences", ())
     if "room" in shown:
         effects.append(f"In case more arrive, this also confirms up to {shown['room']:,} more in each count.")
-    return shown | {"effects": effects, "confirmed": {"confirm": code}}
+    changes = {"changes": change_rows(shown)} if shown["differences"] else {}
+    return shown | changes | {"effects": effects, "confirmed": {"confirm": code}}

@@ -267,7 +267,7 @@ class Amqp:
             destination_type: "queue" or "exchange".
             arguments: for a headers exchange, `x-match` and the headers to match.
         """
-        binding = _binding_request(source, destination, routing_key, destination_type, arguments)
+        binding = binding_request(source, destination, routing_key, destination_type, arguments)
         return not (await self._apply(_Change(vhost=vhost, bind=binding), timeout)).existed
 
     async def unbind(
@@ -282,7 +282,7 @@ class Amqp:
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> bool:
         """Remove the binding that `bind` made with the same arguments. Return whether it existed."""
-        binding = _binding_request(source, destination, routing_key, destination_type, arguments)
+        binding = binding_request(source, destination, routing_key, destination_type, arguments)
         return (await self._apply(_Change(vhost=vhost, unbind=binding), timeout)).existed
 
     async def set_policy(
@@ -398,9 +398,10 @@ def _policy(one: pb.AmqpPolicy) -> AmqpPolicy:
     return AmqpPolicy(one.vhost, one.name, one.pattern, one.apply_to, one.priority, decode_table(one.definition))
 
 
-def _binding_request(
+def binding_request(
     source: str, destination: str, key: str, kind: str, arguments: Mapping[str, object] | None
 ) -> pb.AmqpBinding:
+    """Return a binding as it is sent. Raises InvalidRequest."""
     if kind not in ("queue", "exchange"):
         raise InvalidRequest(f"unknown destination_type {kind!r}", hint='use "queue" or "exchange"')
     return pb.AmqpBinding(

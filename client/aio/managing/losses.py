@@ -4,10 +4,11 @@ Each function below `ask_losses` describes the client's call of the same name.
 """
 
 from collections.abc import Mapping, Sequence
+from dataclasses import asdict
 from typing import Final
 
 from quorumlog.aio.cluster import Cluster, Deadline
-from quorumlog.aio.managing.amqp import policy_request
+from quorumlog.aio.managing.amqp import AmqpBinding, AmqpPolicy, binding_request, policy_request
 from quorumlog.aio.managing.groups import ask_coordinator
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.core.arguments import require_queue_name
@@ -80,10 +81,23 @@ def delete_exchange(vhost: str, name: str) -> Call:
     return Call(change_amqp=pb.ChangeAmqpTopologyRequest(vhost=vhost, delete_exchange=name))
 
 
-def set_policy(
-    name: str, pattern: str, definition: Mapping[str, object], *, apply_to: str, priority: int, vhost: str
-) -> Call:
-    return Call(change_amqp=policy_request(name, pattern, definition, apply_to, priority, vhost))
+def unbind(binding: AmqpBinding) -> Call:
+    ends = binding.source, binding.destination
+    request = binding_request(*ends, binding.routing_key, binding.destination_type, binding.arguments)
+    return Call(change_amqp=pb.ChangeAmqpTopologyRequest(vhost=binding.vhost, unbind=request))
+
+
+def set_policy(policy: AmqpPolicy) -> Call:
+    return Call(change_amqp=policy_request(**asdict(policy)))
+
+
+def set_policies(policies: Sequence[AmqpPolicy]) -> Call:
+    """All of one virtual host, as if in one step."""
+    call = Call()
+    for policy in policies:
+        call.set_policies.policies.append(set_policy(policy).change_amqp.set_policy)
+        call.set_policies.policies[-1].vhost = policy.vhost
+    return call
 
 
 def delete_policy(vhost: str, name: str) -> Call:

@@ -7,7 +7,7 @@ from quorumlog.common.acls import WILDCARD, amqp_resource
 from quorumlog.node.amqp.errors import AmqpError, ReplyCode, refused
 from quorumlog.node.amqp.policies import check_policy
 from quorumlog.node.api.amqp.access import AmqpAccess
-from quorumlog.node.api.amqp.admin import checked_table, failure_of
+from quorumlog.node.api.amqp.admin import binding_meant, checked_table, failure_of
 from quorumlog.node.api.authorization import Step
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RequestContext
@@ -45,7 +45,7 @@ def preview_loss(
             raise Refused(failure_of(failure).error) from None
         for row in rows:
             if row.owner in _SEEING and not api.access.allows(context, _SEEING[row.owner], row.name):
-                row.name = ""
+                _hide_owner(row)
             elif row.owner == Loss.QUEUE and (declared := broker.catalogue.amqp.replicated.get(row.name)):
                 row.name = amqp_resource(declared.vhost, declared.name)  # users do not know its stored name
             if row.topic and not api.access.allows(context, "metadata", row.topic):
@@ -53,6 +53,15 @@ def preview_loss(
         return pb.PreviewLossResponse(losses=added_up(rows))
 
     api.when_current(context, "preview_loss", pb.PreviewLossResponse, preview, reply)
+
+
+def _hide_owner(row: Loss) -> None:
+    """Its settings go with its name, and so does a reason that may quote them."""
+    row.name = ""
+    row.ClearField("before")
+    row.ClearField("after")
+    if row.kind not in (Loss.UNKNOWN, Loss.GUARDED):
+        row.reason = ""
 
 
 def _start(
@@ -97,6 +106,13 @@ def _start(
             return losses.delete_vhost(request.delete_vhost)
         case "change_amqp":
             return _start_amqp(api, context, broker, request.change_amqp)
+        case "set_policies" if request.set_policies.policies:
+            policies = request.set_policies.policies
+            vhost = policies[0].vhost or DEFAULT_VHOST
+            amqp = _access_to(api, context, broker, vhost)
+            for policy in policies:
+                _check_policy(api, context, amqp, vhost, policy)
+            return losses.set_policies(vhost, policies)
     raise Refused(make_error(pb.INVALID_REQUEST, "the request names no call", hint="set one field of `call`"))
 
 
@@ -105,10 +121,7 @@ def _start_amqp(
 ) -> Awaitable[list[Loss]]:
     vhost = request.vhost or DEFAULT_VHOST
     losses = broker.parts.losses
-    amqp = AmqpAccess(api, context, vhost, broker.parts.amqp.cluster.routes)
-    amqp.check_vhost(ReplyCode.ACCESS_REFUSED)
-    if vhost not in broker.catalogue.amqp.vhosts:
-        raise AmqpError(ReplyCode.NOT_FOUND, f"vhost {vhost[:255]!r} not found")
+    amqp = _access_to(api, context, broker, vhost)
     match request.WhichOneof("operation"):
         case "delete_exchange":
             api.access.check_for_preview(context, amqp.exchange_steps("delete_exchange", request.delete_exchange))
@@ -116,17 +129,39 @@ def _start_amqp(
         case "delete_queue":
             api.access.check_for_preview(context, amqp.queue_steps("delete_queue", request.delete_queue))
             return losses.delete_amqp_queue(vhost, request.delete_queue)
+        case "unbind":
+            binding = binding_meant(broker.catalogue.amqp, vhost, request.unbind)
+            steps = amqp.destination_steps(request.unbind)
+            # As in the call, a subscriber that has lost the source can clean up.
+            permissions = broker.parts.amqp.cluster.routes.permissions
+            if not broker.catalogue.amqp.has(binding) or permissions.binding_is_active(binding):
+                steps += amqp.exchange_steps("bind_source", binding.source)
+            api.access.check_for_preview(context, steps)
+            return losses.unbind(binding)
         case "set_policy":
-            policy = request.set_policy
-            policy.vhost = vhost
-            policy.definition = checked_table(policy.definition)
-            policy.apply_to = policy.apply_to or "all"
-            check_policy(policy)
-            api.access.check_for_preview(context, amqp.policy_steps(decode_table(policy.definition)))
-            renamed = broker.catalogue.amqp.policies_of(vhost).get(request.replaces.name)
-            return losses.change_policy(AmqpRequest(set_policy=policy, replaces=renamed))
+            _check_policy(api, context, amqp, vhost, request.set_policy)
+            edited = broker.catalogue.amqp.policies_of(vhost).get(request.replaces.name)
+            return losses.change_policy(vhost, AmqpRequest(set_policy=request.set_policy, replaces=edited))
         case "delete_policy":
             api.access.check_for_preview(context, amqp.policy_steps({}))
             policy = pb.AmqpPolicy(vhost=vhost, name=request.delete_policy)
-            return losses.change_policy(AmqpRequest(delete_policy=policy))
-    raise refused("only deleting an exchange or a queue, and changing a policy, have a preview")
+            return losses.change_policy(vhost, AmqpRequest(delete_policy=policy))
+    raise refused("only deleting an exchange, a queue or a binding, and changing a policy, have a preview")
+
+
+def _access_to(api: ClientApi, context: RequestContext, broker: Broker, vhost: str) -> AmqpAccess:
+    """Raises AmqpError unless the virtual host exists, and the caller may use it."""
+    amqp = AmqpAccess(api, context, vhost, broker.parts.amqp.cluster.routes)
+    amqp.check_vhost(ReplyCode.ACCESS_REFUSED)
+    if vhost not in broker.catalogue.amqp.vhosts:
+        raise AmqpError(ReplyCode.NOT_FOUND, f"vhost {vhost[:255]!r} not found")
+    return amqp
+
+
+def _check_policy(api: ClientApi, context: RequestContext, amqp: AmqpAccess, vhost: str, policy: pb.AmqpPolicy) -> None:
+    """Complete a policy as the call would, and check it and the permission to set it."""
+    policy.vhost = vhost
+    policy.definition = checked_table(policy.definition)
+    policy.apply_to = policy.apply_to or "all"
+    check_policy(policy)
+    api.access.check_for_preview(context, amqp.policy_steps(decode_table(policy.definition)))

@@ -134,7 +134,7 @@ async def _change(request: pb.ChangeAmqpTopologyRequest, session: AmqpSession, c
         case "purge_queue":
             return pb.AmqpResult(existed=True, purged=await session.purge_queue(_name(request.purge_queue)))
         case "bind" | "unbind":
-            binding = _binding(catalogue.amqp, vhost, getattr(request, operation))
+            binding = binding_meant(catalogue.amqp, vhost, getattr(request, operation))
             existed = catalogue.amqp.has(binding)
             await session.change_binding(pb.AmqpBinding(**binding._asdict()), bound=operation == "bind")
         case "set_policy":
@@ -174,7 +174,7 @@ async def _publish(request: pb.PublishAmqpRequest, session: AmqpSession, cluster
     return pb.AmqpResult(routed=bool(targets))
 
 
-def _binding(topology: Topology, vhost: str, given: pb.AmqpBinding) -> Binding:
+def binding_meant(topology: Topology, vhost: str, given: pb.AmqpBinding) -> Binding:
     """An existing binding is found by the values of its arguments: AMQP clients encode numbers in several ways."""
     ends = vhost, _name(given.source), _name(given.destination), given.to_exchange
     wanted = Binding(*ends, _short(given.routing_key), checked_table(given.arguments))

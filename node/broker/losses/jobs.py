@@ -44,7 +44,7 @@ def below(dispatcher: Dispatcher, offset: int) -> list[Loss]:
 
 def lowers_limits(before: pb.QueuePolicy, after: pb.QueuePolicy) -> bool:
     """Whether a change of settings can remove messages at once."""
-    return any(lowers(before, after) for lowers in (lowers_ttl, _lowers_size, _narrows_tags, _ends_dead_letters))
+    return any(lowers(before, after) for lowers in (lowers_ttl, lowers_size, narrows_tags, _ends_dead_letters))
 
 
 def lowers_ttl(before: pb.QueuePolicy, after: pb.QueuePolicy) -> bool:
@@ -56,13 +56,13 @@ def over_limits(dispatcher: Dispatcher, after: pb.QueuePolicy, expired_end: int)
     before = dispatcher.queue.policy
     table = dispatcher.table
     waiting = dispatcher.stats().ready + table.counts[Status.DELAYED]
-    if _narrows_tags(before, after):
+    if narrows_tags(before, after):
         return of_queue(dispatcher.queue, Loss.JOBS, waiting, Loss.AT_MOST)
     opened = sum(one.offset < expired_end and one.status < Status.LEASED for one in table.open.values())
     is_exact = _has_every_record(dispatcher) or expired_end >= dispatcher.log.end
     # Each limit takes the oldest messages, so the strictest one decides.
     counts = [(opened + _unopened_below(dispatcher, expired_end), Loss.EXACT if is_exact else Loss.AT_MOST)]
-    if _lowers_size(before, after):
+    if lowers_size(before, after):
         if after.HasField("max_length"):
             counts.append((waiting - after.max_length, Loss.EXACT))
         if after.HasField("max_bytes") and waiting and not table.length:
@@ -79,7 +79,7 @@ def _ends_dead_letters(before: pb.QueuePolicy, after: pb.QueuePolicy) -> bool:
     return bool(before.dead_letters) and not after.dead_letters
 
 
-def _lowers_size(before: pb.QueuePolicy, after: pb.QueuePolicy) -> bool:
+def lowers_size(before: pb.QueuePolicy, after: pb.QueuePolicy) -> bool:
     return any(new < old for old, new in zip(_dropping_sizes(before), _dropping_sizes(after), strict=True))
 
 
@@ -90,7 +90,7 @@ def _dropping_sizes(policy: pb.QueuePolicy) -> tuple[float, float]:
     return length, size_bytes
 
 
-def _narrows_tags(before: pb.QueuePolicy, after: pb.QueuePolicy) -> bool:
+def narrows_tags(before: pb.QueuePolicy, after: pb.QueuePolicy) -> bool:
     return bool(after.tags) and not (before.tags and set(before.tags) <= set(after.tags))
 
 

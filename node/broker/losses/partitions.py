@@ -130,7 +130,8 @@ class PartitionLosses:
             timers = _timers(replica, with_halves=not query.only_waiting) if dispatcher.queue.owns_topic else []
             return (jobs.purged(dispatcher) if query.only_waiting else jobs.unsettled(dispatcher)) + timers
         if subject == "limits":
-            return [await self._over_limits(leader, query.limits)]
+            row = await self._over_limits(leader, query.limits)
+            return [row, *_timers(replica)] if query.limits.may_expire else [row]
         rows: list[Loss] = []
         try:
             readers = await self._floor.readers(leader)

@@ -93,7 +93,8 @@ def test_definitions_move_in_and_on(tmp_path, monkeypatch, capsys):
         for words in ["export"], ["import", file]:
             assert "alter" in run(*words, user=watcher, code=1)
         assert run("export") == before
-        assert run("import", file) | {"losses": [], "confirm": None} == planned | {"dry_run": False}
+        imported = run("import", file)
+        assert (imported, planned["confirm"]) == ({key: planned[key] for key in imported} | {"dry_run": False}, None)
         check_logins(site)
         assert run("import", file)["imported"] == dict.fromkeys(planned["imported"], 0)
         run("export", file)

@@ -121,7 +121,8 @@ def test_policies_on_the_command_line(site, cluster):
     assert "amq.fanout" in cli("policies")
     channel.exchange_declare(exchange, "direct")
     channel.basic_publish(exchange, "", b"kept")
-    cli("delete-policy", "spare")
+    code = json.loads(cli("delete-policy", "spare", "--dry-run", "--output=json"))["confirm"]
+    cli("delete-policy", "spare", "--confirm", code)
     channel.basic_publish(exchange, "", b"dropped")
     holds(channel, queue, [b"kept"])
 
