@@ -141,14 +141,14 @@ class Scanner:
         if self.is_behind:
             self._wake(0)
 
-    def index_inherited(self) -> None:
-        """Do one step of `Backlogs.index_inherited`, unless the node rests from one. Raises NotLoaded."""
+    def index_step(self, index: Callable[[int], None]) -> None:
+        """Let `index` look at a few records of an old backlog, unless the node rests from that. Raises NotLoaded."""
         node = self._node
         now = self._clock.now()
         if now >= node.indexing_rests_until:
             began = now
             try:
-                self._backlogs.index_inherited(SCAN_STEP)
+                index(SCAN_STEP)
             finally:
                 now = self._clock.now()
                 node.indexing_rests_until = now + min(REST_SHARE * (now - began), REST_SECONDS_MAX)

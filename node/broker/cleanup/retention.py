@@ -288,7 +288,7 @@ class Retention(Service):
         ignores = None
         if rules.hold_cause == pb.HELD_FROM_QUEUE and replica.log.size_bytes >= LARGE_QUEUE_BYTES:
             # A reader also holds the settled messages behind an unsettled one, which compaction would free.
-            end = max(end, handed_out_end(replica))
+            end = max(end, handed_out_end(replica, rules.queues))
             ignores = partial(is_copied_for, rules.queues)
         may_be_held = rules.hold_cause is not None and end > replica.log_start_offset
         is_first = leader not in self._holds.examined

@@ -1,4 +1,7 @@
-"""The messages that were removed from the middle of a backlog, at one bit for each offset. Cursors skip them."""
+"""The messages that have left the middle of a backlog, at one bit for each offset. Cursors skip them.
+
+Such a message is settled unless it has a row: a fair queue opens messages ahead of the cursor.
+"""
 
 from collections.abc import Mapping, MutableMapping
 from typing import Final
@@ -29,6 +32,21 @@ class Removed:
         while (bits := self.bitmaps.get(offset // BITMAP_OFFSETS, 0) >> offset % BITMAP_OFFSETS) & 1:
             offset += (bits ^ (bits + 1)).bit_length() - 1  # the number of trailing ones
         return offset
+
+    def first_in(self, start: int, stop: int) -> int:
+        """The first removed offset in a short range, or `stop`."""
+        while start < stop:
+            block, bit = divmod(start, BITMAP_OFFSETS)
+            if bits := self.bitmaps.get(block, 0) >> bit:
+                return min(stop, start + (bits & -bits).bit_length() - 1)
+            start = (block + 1) * BITMAP_OFFSETS
+        return stop
+
+    @property
+    def end(self) -> int:
+        """The offset after the last removed one; 0 if there is none."""
+        block = max(self.bitmaps, default=0)
+        return block * BITMAP_OFFSETS + self.bitmaps.get(block, 0).bit_length()
 
     def write_changes(self, stored: MutableMapping[int, bytes], needed_from: int) -> None:
         """Forget the blocks below an offset, and move what has changed into an update."""
