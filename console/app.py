@@ -25,7 +25,7 @@ from quorumlog.console.base_path import below, rebased
 from quorumlog.console.downloads import csv_response, records_response
 from quorumlog.console.errors import HttpError, checked_input, error_json, invalid, status_of
 from quorumlog.console.guard import Guard
-from quorumlog.console.handlers import messages
+from quorumlog.console.handlers import sending
 from quorumlog.console.refusals import report_error
 from quorumlog.console.rendering import FOLDER, render
 from quorumlog.console.routes import API, PAGES, Endpoint
@@ -95,7 +95,7 @@ class _Console:
             if endpoint.template and account.user and "name" in request.path_params:
                 needs = own_needs(endpoint.path, request.path_params["name"], result)
                 request.state.refused += refused_offers(needs, await account.refused_of(steps_of(needs)))
-            if endpoint.method != "GET" and endpoint.handler is not messages.produce:
+            if endpoint.method != "GET" and endpoint.handler not in (sending.to_topic, sending.to_queue):
                 account.monitor.invalidate()
         if arguments.has("csv"):
             return csv_response(result, arguments.text("csv"))

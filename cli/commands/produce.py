@@ -14,10 +14,12 @@ from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.input_files import STDIN, add_input_options, format_of, located, read_records
 from quorumlog.cli.input_formats import is_value
 from quorumlog.cli.input_stop import InputStop
+from quorumlog.cli.operating import perform, wait_for
 from quorumlog.cli.output import Progress, note, note_ignored
-from quorumlog.cli.queue_names import add_vhost, resolve
+from quorumlog.cli.queue_names import add_vhost
 from quorumlog.cli.schema.encoding import Writers, writers_of
 from quorumlog.common.paths import path_argument
+from quorumlog.core.producer.batch import Headers
 from quorumlog.core.producer.headers import ExactHeaders
 from quorumlog.core.producer.options import option_headers, with_options
 from quorumlog.core.refusals import needing
@@ -26,6 +28,8 @@ from quorumlog.futures import SendFuture
 from quorumlog.sync import Producer
 from quorumlog.tools.notation.records import InputRecord
 from quorumlog.tools.notation.text import counted
+from quorumlog.tools.operations.messages.sending import Destination, explain_destination
+from quorumlog.tools.operations.queue_names import destination_named
 from quorumlog.util.clock import wall_seconds
 from quorumlog.util.signals import exiting_on_sigterm
 
@@ -62,7 +66,7 @@ def produce(parser: argparse.ArgumentParser) -> None:
     later.add_argument("--at", type=moment, metavar="TIME", help="like --delay, with a time such as 2030-01-31T09:00Z")
     parser.add_argument("--priority", type=whole_32, metavar="0..255", help="for queues: higher is delivered first")
     parser.add_argument("--ttl", type=period, metavar="PERIOD", help="for queues: expire after waiting this long")
-    parser.add_argument("--tag", help="for queues that filter by tag")
+    parser.add_argument("--tag", help="for queues that filter by tag (default: the only tag of a queue that you name)")
     parser.add_argument("--compression", choices=("gzip", "snappy", "lz4", "zstd"), help="compress record batches")
     parser.add_argument(
         "--delivery-timeout",
@@ -106,13 +110,14 @@ def _send_all(
         open_client(arguments) as client,
         client.producer(compression=arguments.compression, delivery_timeout=arguments.delivery_timeout) as producer,
     ):
-        topic = resolve(client, arguments.topic, arguments)
+        to = wait_for(client, destination_named, arguments.topic, arguments.vhost, arguments.delivery_timeout)
         with needing("write"):
-            beyond = highest_partition and highest_partition >= len(client.topics.describe(topic).partitions)
+            beyond = highest_partition and highest_partition >= len(client.topics.describe(to.topic).partitions)
         if beyond:
             message = f"the input has records of partition {highest_partition}, which {arguments.topic} does not have"
             raise CommandFailed(message, _REPARTITION_HINT)
-        sender = _Sender(producer, topic, arguments)
+        sender = _Sender(producer, to, arguments)
+        perform(client, arguments, explain_destination, to, sender.common_headers)
         try:
             for path in paths:
                 sender.send_file(path, stop, writers)
@@ -150,10 +155,10 @@ def _validate(path: Path, arguments: argparse.Namespace, writers: Writers | None
 class _Sender:
     """Hands records to a producer, shows progress, and prints each kind of warning once."""
 
-    def __init__(self, producer: Producer, topic: str, arguments: argparse.Namespace) -> None:
+    def __init__(self, producer: Producer, to: Destination, arguments: argparse.Namespace) -> None:
         self.count = 0
         self._producer = producer
-        self._topic = topic
+        self._to = to
         self._arguments = arguments
         self._headers = tuple((name, value.encode()) for name, value in arguments.header)
         self._options = option_headers(arguments.priority, arguments.ttl, arguments.tag)
@@ -161,6 +166,11 @@ class _Sender:
         self._unprinted: deque[SendFuture] = deque()
         self._progress = Progress()
         self._warnings: Counter[str] = Counter()
+
+    @property
+    def common_headers(self) -> Headers:
+        """Those that the flags give every record."""
+        return with_options(self._headers, self._options)
 
     def send_file(self, path: Path, stop: InputStop, writers: Writers | None) -> None:
         oldest: SendFuture | None = None
@@ -194,10 +204,10 @@ class _Sender:
         if self._delayed and record.timestamp is not None:
             self._warn(path, record.line, "has a timestamp, which is ignored with --delay or --at")
         keep_partition = arguments.partition is None and not arguments.repartition
-        headers = with_options(record.headers + self._headers, self._options)
         try:
+            headers = self._to.tagged(record.key, with_options(record.headers + self._headers, self._options))
             return self._producer.send(
-                self._topic,
+                self._to.topic,
                 record.value,
                 id=record.job_id,
                 key=record.key,

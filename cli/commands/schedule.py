@@ -13,16 +13,19 @@ from quorumlog.cli.operating import perform
 from quorumlog.cli.output import note, print_json, print_table
 from quorumlog.cli.people import labels_of
 from quorumlog.cli.queue_names import add_vhost, resolve
+from quorumlog.common.text import first_few
 from quorumlog.core.handles import Handle
 from quorumlog.records import Schedule
 from quorumlog.sync import Client
-from quorumlog.tools.notation.descriptions import delayed_json, schedule_json
+from quorumlog.tools.notation.descriptions import delayed_json, header_previews, schedule_json
 from quorumlog.tools.notation.records import content_fields
 from quorumlog.tools.notation.text import counted, shortened
 from quorumlog.tools.operations.schedules import (
     NewSchedule,
+    ScheduleContent,
     cancel_delayed,
     delete_schedule,
+    find_contents,
     put_schedule,
 )
 
@@ -109,6 +112,7 @@ def schedule(parser: argparse.ArgumentParser) -> None:
     put.add_argument(
         "--skip-if-pending", action="store_true", help="for a queue: skip a run until the previous one is done"
     )
+    add_vhost(put)
     add_dry_run(put, "only show the schedule that it would replace")
     put.set_defaults(run=run_put)
 
@@ -149,6 +153,7 @@ def run_put(arguments: argparse.Namespace) -> int:
         key=arguments.key,
         headers=arguments.header,
         skip_if_pending=arguments.skip_if_pending,
+        vhost=arguments.vhost,
     )
     with open_client(arguments) as client:
         stored = perform(client, arguments, put_schedule, new).value
@@ -176,10 +181,11 @@ def run_list(arguments: argparse.Namespace) -> int:
     with open_client(arguments) as client:
         schedules = client.schedules.list(arguments.topic, timeout=arguments.timeout)
         owners = labels_of(client, (one.owner for one in schedules if one.owner), arguments.timeout)
+        contents = perform(client, arguments, find_contents, schedules).value if arguments.output != "json" else []
     if arguments.output == "json":
         print_json([schedule_json(one) for one in schedules])
     else:
-        _print(schedules, owners)
+        _print(schedules, owners, contents)
     return 0
 
 
@@ -212,7 +218,22 @@ def _time(when: datetime | None) -> str:
     return f"{when:%Y-%m-%d %H:%M:%S} UTC" if when else ""
 
 
-def _print(schedules: Sequence[Schedule], owners: Mapping[str | None, str | None]) -> None:
+def _content_columns(contents: Sequence[ScheduleContent]) -> dict[str, list[str]]:
+    """Only those in which some schedule has a value."""
+    columns = {
+        "queue": [one.queue or "" for one in contents],
+        "key": [shortened(one.record.key) if one.record and one.record.key else "" for one in contents],
+        "headers": [first_few(header_previews(one.record)) if one.record else "" for one in contents],
+    }
+    return {title: cells for title, cells in columns.items() if any(cells)}
+
+
+def _print(
+    schedules: Sequence[Schedule], owners: Mapping[str | None, str | None], contents: Sequence[ScheduleContent] = ()
+) -> None:
+    further = _content_columns(contents)
+    if owners:
+        further = {"owner": [owners.get(one.owner) or "" for one in schedules]} | further
     rows = [
         (
             one.name,
@@ -222,12 +243,10 @@ def _print(schedules: Sequence[Schedule], owners: Mapping[str | None, str | None
             "paused" if one.paused else "suspended" if one.suspended else _time(one.next_run),
             _time(one.last_run),
             str(one.skipped) if one.skip_if_pending else "",
-            *([owners.get(one.owner)] if owners else []),
+            *(cells[at] for cells in further.values()),
         )
-        for one in schedules
+        for at, one in enumerate(schedules)
     ]
-    print_table(
-        ("name", "topic", "cron", "zone", "next run", "last run", "skipped", *(["owner"] if owners else [])), rows
-    )
+    print_table(("name", "topic", "cron", "zone", "next run", "last run", "skipped", *further), rows)
     if any(one.suspended for one in schedules):
         note("warning: a schedule is suspended if its owner is deleted or lacks write, or a storage limit is reached")

@@ -86,7 +86,7 @@ def _queue_needs(page: Mapping[str, Any]) -> Needs:
         f"POST {own}/delete-dead-letter": [Step("purge_queue", resource)],
     }
     if not page["amqp"]:
-        needs[f"POST {_path('topics', page['topic'])}/records"] = [Step("produce", page["topic"])]
+        needs[f"POST {own}/records"] = [Step("produce", page["topic"])]
         if dead := page["dead_letters"]:
             for verb in "purge", "delete-dead-letter":
                 needs[f"POST {_path('queues', dead)}/{verb}"] = [Step("purge_queue", dead)]

@@ -14,9 +14,10 @@ from quorumlog.console.accounts import TIMEOUT, Account
 from quorumlog.console.arguments import Arguments, Json
 from quorumlog.console.errors import HttpError, invalid, not_found
 from quorumlog.console.handlers.messages import record_from
-from quorumlog.console.handlers.operating import guard_of, preview_json
+from quorumlog.console.handlers.operating import guard_of, notice_json, preview_json, warnings_json
 from quorumlog.proto.amqp_headers import to_json
 from quorumlog.tools.operations import amqp as operations
+from quorumlog.tools.operations.messages import sending
 
 
 def plain(one: AmqpExchange | AmqpQueue | AmqpBinding | AmqpPolicy) -> Json:
@@ -185,6 +186,8 @@ async def publish(account: Account, arguments: Arguments) -> Json:
         properties["headers"] = headers
     exchange = arguments.text("exchange", "")
     key = arguments.text("routing_key", "")
-    if not await account.client.amqp.publish(exchange, key, body, properties=properties, **_where(arguments)):
+    vhost = arguments.text("vhost", "/")
+    result = await sending.publish(account.client, guard_of(arguments), vhost, exchange, key, body, properties)
+    if not result.value:
         raise HttpError(409, "UNROUTABLE", "the message has reached no queue", "check the routing key and the bindings")
-    return {"routed": True}
+    return {"routed": True} | warnings_json(result) | notice_json(result)

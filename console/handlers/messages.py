@@ -1,4 +1,4 @@
-"""Fetches, searches and produces records."""
+"""Fetches and searches records, and reads the one in a request."""
 
 import asyncio
 from collections.abc import Iterable
@@ -19,9 +19,8 @@ from quorumlog.console.viewing import View
 from quorumlog.core.consumer.fetch_requests import FetchSettings
 from quorumlog.core.consumer.positions import Where, period_ms, to_start
 from quorumlog.core.metadata import Topic
-from quorumlog.core.producer.headers import ExactHeaders
-from quorumlog.errors import Outcome, QuorumlogError, Throttled, TimedOut
-from quorumlog.records import Offset, RecordMetadata, TopicPartition
+from quorumlog.errors import QuorumlogError, Throttled, TimedOut
+from quorumlog.records import Offset, TopicPartition
 from quorumlog.tools.notation.positions import Position, lookup_for, stop_for
 from quorumlog.tools.notation.records import InputRecord, exported_record
 from quorumlog.util.clock import wall_ms
@@ -211,31 +210,3 @@ def record_from(arguments: Arguments) -> InputRecord:
         return exported_record(1, fields)
     except ValueError as error:
         raise invalid(f"this is not a record: {error}", 'send {"value": "text"} or {"value_base64": "AAE="}') from None
-
-
-async def produce(account: Account, arguments: Arguments, name: str) -> Json:
-    """Append one record, and return where it is."""
-    record = record_from(arguments)._replace(job_id=arguments.text("id", "") or None)
-    await account.cluster.topic(name, TIMEOUT)  # it may have more partitions by now
-    try:
-        sent = await _send(account, name, record)
-    except QuorumlogError as error:
-        if error.code != "UNKNOWN_TOPIC" or error.outcome is not Outcome.NOT_APPENDED:
-            raise
-        sent = await _send(account, name, record)  # the producer knew an earlier topic of this name
-    return {"topic": name, "partition": sent.partition, "offset": sent.offset}
-
-
-async def _send(account: Account, name: str, record: InputRecord) -> RecordMetadata:
-    producer = await account.producer()
-    future = await producer.send(
-        name,
-        record.value,
-        id=record.job_id,
-        key=record.key,
-        headers=ExactHeaders(record.headers),
-        partition=record.partition,
-        timestamp=record.timestamp,
-        timeout=TIMEOUT,
-    )
-    return await future

@@ -39,6 +39,11 @@ def warnings_json(result: Result[Any]) -> Json:
     return {"warnings": warnings} if warnings else {}
 
 
+def notice_json(result: Result[Any]) -> Json:
+    """Return the key `notice`, if there are notes."""
+    return {"notice": "\n".join(result.notes)} if result.notes else {}
+
+
 def unknown_json(unknown: Sequence[Unknown]) -> list[Json]:
     """Return the entries of `unknown`. Unlike a sample, an operation remembers no earlier answer."""
     return [{**entry, "age_seconds": None} for entry in unknown]

@@ -24,6 +24,7 @@ from quorumlog.core.queues.settings import SETTING_NAMES, SETTINGS, QueueChanges
 from quorumlog.errors import Retriable
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.tools.operations.messages.routes import Routes, dead_letter_route
+from quorumlog.tools.operations.messages.sending import plain_tags
 from quorumlog.tools.operations.queue_counts import CountedQueue, Watcher, describe_queue, list_queues
 from quorumlog.tools.operations.queues import alter_queue, create_queue, delete_queue, read_for_altering
 from quorumlog.util.clock import monotonic, wall_ms
@@ -165,6 +166,7 @@ async def page(account: Account, arguments: Arguments, name: str) -> Json:
     vhost = result["vhost"]
     name = result["amqp_name"]
     result["settings"] = {name: result[name] for name in SETTING_NAMES}
+    result["plain_tags"] = plain_tags(result["tags"] or ())
     result["consumer_count"] = result["consumers"]
     if tab == "consumers":
         consumers = await connections.consumers_of(account, arguments, name, vhost)

@@ -1,6 +1,5 @@
 """Cron schedules and delayed messages."""
 
-import asyncio
 from functools import partial
 
 from quorumlog.aio.cluster import Deadline
@@ -8,14 +7,13 @@ from quorumlog.aio.managing.people import label_owners
 from quorumlog.aio.queueing.delayed import Place, search_delayed
 from quorumlog.aio.queueing.scan import WITHHELD, Scan
 from quorumlog.aio.queueing.search import record_of
-from quorumlog.aio.schedules import CONCURRENT_CALLS
 from quorumlog.common.text import first_few
 from quorumlog.console.accounts import TIMEOUT, Account
 from quorumlog.console.arguments import OFFSET_MAX, PAGE_ROWS, Arguments, Json, whole_number
 from quorumlog.console.errors import HttpError, invalid
 from quorumlog.console.handlers.editing import Edit
 from quorumlog.console.handlers.messages import LIMIT_MAX, RESPONSE_BYTES, record_from, searches
-from quorumlog.console.handlers.operating import guard_of, preview_json, warnings_json
+from quorumlog.console.handlers.operating import guard_of, notice_json, preview_json, warnings_json
 from quorumlog.console.handlers.topics import queues_by_topic
 from quorumlog.console.monitor import MonitorSnapshot
 from quorumlog.console.search import BYTES_MAX, RECORDS_MAX, SECONDS_MAX, size_of
@@ -24,11 +22,11 @@ from quorumlog.core.handles import Handle
 from quorumlog.errors import NotAuthorized
 from quorumlog.records import Record, Schedule
 from quorumlog.tools.diagnosis.partitions import Partition
-from quorumlog.tools.notation.descriptions import delayed_json, schedule_json
+from quorumlog.tools.notation.descriptions import delayed_json, header_previews, schedule_json
 from quorumlog.tools.notation.records import content_fields
 from quorumlog.tools.notation.text import shortened
 from quorumlog.tools.operations.action import Guard, Result
-from quorumlog.tools.operations.queue_names import topic_named
+from quorumlog.tools.operations.queue_names import destination_named
 from quorumlog.tools.operations.schedules import (
     NewSchedule,
     StoredSchedule,
@@ -38,6 +36,7 @@ from quorumlog.tools.operations.schedules import (
     put_schedule,
     read_schedule,
     readable_record,
+    readable_records,
     revise_schedule,
     schedules_in,
 )
@@ -69,17 +68,12 @@ async def list_all(account: Account, arguments: Arguments) -> Json:
     page = arguments.page(
         (_listed(one, queues.get(one.topic)) for one in sorted(found)), "name", "topic", "display_name", "vhost"
     )
-    rows = [(row, row.pop("found")) for row in page["items"]]
-
-    async def preview() -> None:
-        while rows and not deadline.passed:
-            row, schedule = rows.pop()
-            if (record := await readable_record(account.client, schedule, deadline)) is not None:
-                row["preview"] = shortened(record.value)
-                row["key_preview"] = shortened(record.key) if record.HasField("key") else None
-                row["header_previews"] = [f"{one.name:.200}={shortened(one.value)}" for one in record.headers]
-
-    await asyncio.gather(*(preview() for _ in range(CONCURRENT_CALLS)))
+    records = await readable_records(account.client, [row.pop("found") for row in page["items"]], deadline)
+    for row, record in zip(page["items"], records, strict=True):
+        if record is not None:
+            row["preview"] = shortened(record.value)
+            row["key_preview"] = shortened(record.key) if record.HasField("key") else None
+            row["header_previews"] = header_previews(record)
     await label_owners(account.cluster, page["items"], TIMEOUT)
     return {"schedules": page, "complete": not unknown, "unknown": unknown}
 
@@ -117,14 +111,15 @@ async def put(account: Account, arguments: Arguments) -> Json:
     record = record_from(arguments)
     guard = guard_of(arguments)
     name = arguments.text("name").strip()
-    topic = await topic_named(account.client, arguments.text("topic"), arguments.vhost(), TIMEOUT)
+    topic = (await destination_named(account.client, arguments.text("topic"), arguments.vhost(), TIMEOUT)).topic
     if arguments.flag("only_new") and (await find_schedule(account.client, guard, name, topic)).value:
         raise HttpError(
             409, "SCHEDULE_EXISTS", f"there is a schedule {name!r} already", "edit it, or choose another name"
         )
     new = NewSchedule(
         name=name,
-        topic=topic,
+        topic=arguments.text("topic"),
+        vhost=arguments.vhost(),
         cron=arguments.text("cron"),
         zone=arguments.text("zone", "UTC"),
         value=record.value,
@@ -133,7 +128,7 @@ async def put(account: Account, arguments: Arguments) -> Json:
     )
     result = await put_schedule(account.client, guard, new)
     assert result.value is not None
-    return schedule_json(result.value) | warnings_json(result)
+    return schedule_json(result.value) | warnings_json(result) | notice_json(result)
 
 
 async def _read(account: Account, topic: str, name: str) -> StoredSchedule:

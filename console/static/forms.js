@@ -75,6 +75,19 @@ export async function openDialog(opener) {
   dialog.oncancel = () => (form.draftFor = purpose); // a slip onto Escape keeps what was typed
   notify($(".notice", form));
   dialog.showModal();
+  foresee(form);
+}
+
+/** Shows the `effects` of a dry run in the form's element with data-foreseen, which names the input that they depend on. */
+async function foresee(form) {
+  const place = $("[data-foreseen]", form);
+  if (!place) return;
+  const { foreseen } = place.dataset;
+  const given = () => form.elements[foreseen]?.value;
+  const value = given();
+  notify(place);
+  const { effects, message } = await api(...form.dataset.api.split(" "), { [foreseen]: value, dry_run: true }).catch((error) => error);
+  if (value === given()) notify(place, effects?.join("\n") ?? `The effects are not known: ${message}`);
 }
 
 const isChanged = (input) => Boolean(input.name) && input.value !== (input.shown ?? input.defaultValue);
@@ -175,6 +188,7 @@ document.addEventListener("submit", async (event) => {
 
 document.addEventListener("change", ({ target }) => {
   if (target.matches("[data-position]")) showPosition(target);
+  if (target.form && $("[data-foreseen]", target.form)?.dataset.foreseen === target.name) foresee(target.form);
   if (target.matches("[data-submit]")) target.form.requestSubmit();
 });
 

@@ -3,11 +3,12 @@
 from contextlib import suppress
 from types import SimpleNamespace
 
+from quorumlog.common.mqtt_matching import covers
 from quorumlog.node.listeners.mqtt.websocket import WebSocket
 from quorumlog.node.mqtt import packets
 from quorumlog.node.mqtt.messages import MqttMessage, qos_and_retain, to_record
 from quorumlog.node.mqtt.wire import V5, V31, V311, MqttError, Property, read_varint, varint
-from quorumlog.node.util.mqtt_filters import Trie, covers, is_filter, is_topic, overlap
+from quorumlog.node.util.mqtt_filters import Trie, is_filter, is_topic, overlap
 from quorumlog.proto import client_pb2 as pb
 
 HEADERS = ("ql-ttl-ms", "ql-mqtt-qos", "ql-mqtt-content-type", "ql-mqtt-response-topic", "ql-mqtt-user-", "own")

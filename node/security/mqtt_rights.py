@@ -4,9 +4,10 @@ import re
 from typing import Final, NamedTuple
 
 from quorumlog.common.acls import MQTT_TOPIC, WILDCARD, Acl, device_prefix
+from quorumlog.common.mqtt_matching import covers
 from quorumlog.node.security.policy import Policy
 from quorumlog.node.security.principals import DevicePrincipal
-from quorumlog.node.util.mqtt_filters import covers, intersection, overlap
+from quorumlog.node.util.mqtt_filters import intersection, overlap
 
 USER_VARIABLE: Final = "{user}"
 CLIENT_VARIABLE: Final = "{client}"

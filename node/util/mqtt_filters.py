@@ -50,21 +50,6 @@ def shared_filter(name: bytes) -> bytes | None:
     return rest if is_topic(group) else b""
 
 
-def covers(wide: bytes, narrow: bytes) -> bool:
-    """Whether the filter `wide` matches every topic that `narrow` does. `narrow` may be a topic."""
-    if narrow.startswith(b"$") and wide.startswith((b"+", b"#")):
-        return False
-    outer = wide.split(b"/")
-    # `#` matches the same topics as `+/#`, since every topic has a first level. So `+/#` must cover `#`.
-    inner = (b"+/#" if narrow == b"#" else narrow).split(b"/")
-    for depth, level in enumerate(outer):
-        if level == b"#":
-            return True
-        if depth == len(inner) or inner[depth] == b"#" or level not in (b"+", inner[depth]):
-            return False
-    return len(outer) == len(inner)
-
-
 def overlap(one: bytes, other: bytes) -> bool:
     """Whether some topic matches both filters."""
     if one.startswith(b"$") and other.startswith((b"+", b"#")):

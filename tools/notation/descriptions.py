@@ -7,7 +7,9 @@ from fractions import Fraction
 from quorumlog.common.amqp.arguments import age_ms
 from quorumlog.common.units import PERIOD_CONFIGS, in_words
 from quorumlog.descriptions import TopicDescription, TopicHolders
+from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import DelayedMessage, Schedule
+from quorumlog.tools.notation.text import shortened
 
 _AMQP_PERIODS = ("message-ttl", "expires", "x-message-ttl", "x-expires")
 _AMQP_AGES = ("max-age", "x-max-age")
@@ -65,6 +67,11 @@ def schedule_json(one: Schedule) -> dict[str, object]:
         "skipped": one.skipped,
         "owner": one.owner,
     }
+
+
+def header_previews(record: pb.Record) -> list[str]:
+    """Return the start of each header of a schedule's record, as NAME=VALUE."""
+    return [f"{shortened(one.name.encode())}={shortened(one.value)}" for one in record.headers]
 
 
 def delayed_json(one: DelayedMessage) -> dict[str, object]:

@@ -66,9 +66,11 @@ async def peek_queue(
     )
 
 
-async def open_queue(client: Client, guard: Guard, name: str, vhost: str | None) -> Result[OpenedQueue]:
-    """Find a queue as `peek_queue` does."""
-    queue = await find_queue(client.activity, name, vhost, guard.timeout, anywhere=True)
+async def open_queue(
+    client: Client, guard: Guard, name: str, vhost: str | None, *, anywhere: bool = True
+) -> Result[OpenedQueue]:
+    """Find a queue, by default as `peek_queue` does."""
+    queue = await find_queue(client.activity, name, vhost, guard.timeout, anywhere=anywhere)
     remote = await RemoteQueue.find(client._cluster, stored_as(queue, name), Deadline(guard.timeout))
     return Result(OpenedQueue(remote, bool(queue and queue.amqp and "x-dead-letter-exchange" in queue.amqp.arguments)))
 

@@ -1,21 +1,38 @@
-"""Finds the topic that a user means, who may have named an AMQP queue."""
+"""Finds the topic that a user means, who may have named a queue."""
 
 from contextlib import suppress
 
 from quorumlog.aio.activity.types import QueueActivity
 from quorumlog.aio.client import Client
-from quorumlog.aio.queueing.names import find_queue, stored_as, unknown_queue
-from quorumlog.errors import NotAuthorized, UnknownTopic
+from quorumlog.aio.queueing.names import find_queue, unknown_queue
+from quorumlog.errors import InvalidRequest, NotAuthorized, UnknownTopic
 from quorumlog.proto.names import NameInvalid, check_name
+from quorumlog.tools.operations.messages.sending import Destination, destination_of
 
 
-async def topic_named(client: Client, name: str, vhost: str | None, timeout: float) -> str:
-    """Return the topic that a name stands for. A topic of that name comes before a queue."""
-    if vhost in (None, "/"):
-        with suppress(NameInvalid, UnknownTopic):
-            check_name("topic", name.strip())
-            return (await client._cluster.topic(name.strip(), timeout)).description.name
-    return stored_as(await find_queue(client.activity, name, vhost, timeout), name)
+async def destination_named(client: Client, name: str, vhost: str | None, timeout: float) -> Destination:
+    """Find a topic or queue. Without a virtual host, a topic comes before a queue of the same name.
+
+    A name that stands for nothing is returned as a topic, so that the caller's next request reports it.
+    """
+    if vhost is None and await _may_be_topic(client, name, timeout):
+        return Destination(name)
+    if vhost == "/" and not await client.activity.queues(name, vhost=vhost, timeout=timeout):
+        vhost = None
+    if (queue := await find_queue(client.activity, name, vhost, timeout)) is None:
+        return Destination(name.strip())
+    return await destination_of(client, queue, timeout)
+
+
+async def _may_be_topic(client: Client, name: str, timeout: float) -> bool:
+    # Without the permission, the request itself is refused with all that it lacks.
+    with suppress(NotAuthorized):
+        try:
+            check_name("topic", name)
+            await client._cluster.topic(name, timeout)
+        except NameInvalid, UnknownTopic:
+            return False
+    return True
 
 
 async def target_named(
@@ -30,12 +47,25 @@ async def target_named(
         return to
     vhost = source.vhost
     if (is_holder or vhost != "/") and (found := await client.activity.queues(to, vhost=vhost, timeout=timeout)):
-        return stored_as(found[0], to)
+        return _topic_for_letters(await destination_of(client, found[0], timeout))
     if is_holder and vhost != "/" and not to.startswith("/"):
         stored = await client.activity.queues(to, timeout=timeout)
         if not any(queue.vhost == vhost for queue in stored):
             raise unknown_queue(to, vhost, "see quorumlog queue list")
     try:
-        return await topic_named(client, to, None, timeout)
+        return _topic_for_letters(await destination_named(client, to, None, timeout))
     except NotAuthorized:  # the move itself is refused with all the permissions that it lacks
         return to
+
+
+def _topic_for_letters(destination: Destination) -> str:
+    """Nodes copy dead letters as they are, so none can be given the tag of an attached queue."""
+    queue = destination.attached
+    if queue is None or (queue.name == queue.topic and not queue.policy.tags):
+        return destination.topic
+    needs_tag = f"; {queue.name} takes only those with its tags" if queue.policy.tags else ""
+    raise InvalidRequest(
+        f"queue {queue.name} is attached to the topic {queue.topic}, so it can get only its own dead letters back",
+        hint=f"for those, name no target. Or name the topic, and all its readers get the letters{needs_tag}",
+        code="INVALID_REQUEST",
+    )

@@ -13,13 +13,16 @@ from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.queueing.delayed import pending_among
 from quorumlog.aio.queueing.scan import Scan
 from quorumlog.aio.schedules import CONCURRENT_CALLS
+from quorumlog.common.acls import amqp_resource
 from quorumlog.common.cron import remarks_on
 from quorumlog.core.handles import Handle
-from quorumlog.core.producer.send_plan import HeadersLike
-from quorumlog.errors import NotAuthorized, QuorumlogError, Retriable
+from quorumlog.core.producer.send_plan import HeadersLike, headers_of
+from quorumlog.errors import InvalidRequest, NotAuthorized, QuorumlogError, Retriable
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import ListedSchedule, Schedule
 from quorumlog.tools.operations.action import Guard, Result, check_shown
+from quorumlog.tools.operations.messages.sending import Destination, explain_destination
+from quorumlog.tools.operations.queue_names import destination_named
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +31,15 @@ class StoredSchedule:
 
     schedule: Schedule
     record: pb.Record
+
+
+@dataclass(frozen=True, slots=True)
+class ScheduleContent:
+    """What a schedule sends, as far as the user may know."""
+
+    queue: str | None
+    """The AMQP queue that is stored under the topic's name: NAME, or /VHOST/NAME."""
+    record: pb.Record | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +52,7 @@ class ScheduleDeletion:
 
 @dataclass(frozen=True, slots=True)
 class NewSchedule:
-    """The arguments of `client.schedules.put`."""
+    """The arguments of `client.schedules.put`, but `topic` may name any queue."""
 
     name: str
     topic: str
@@ -50,27 +62,42 @@ class NewSchedule:
     key: bytes | str | None = None
     headers: HeadersLike | None = None
     skip_if_pending: bool = False
+    vhost: str | None = None
 
 
 async def put_schedule(client: Client, guard: Guard, new: NewSchedule) -> Result[Schedule | None]:
     """Create or replace a schedule, and return it. A dry run returns the one that it would replace, if any."""
+    to = await destination_named(client, new.topic, new.vhost, guard.timeout)
+    headers = to.tagged(new.key.encode() if isinstance(new.key, str) else new.key, headers_of(new.headers or ()))
+    await _refuse_replacing_anothers(client, guard, new.name, to)
+    notes = (await explain_destination(client, guard, to, headers)).notes
     if guard.dry_run:
-        await client.schedules._check_rule(new.name, new.topic, new.cron, Deadline(guard.timeout))
-        old = (await find_schedule(client, guard, new.name, new.topic)).value
+        await client.schedules._check_rule(new.name, to.topic, new.cron, Deadline(guard.timeout))
+        old = (await find_schedule(client, guard, new.name, to.topic)).value
         unknown = {"what": "whether the rule and zone are valid", "reason": "only a real put has a node check them"}
-        return Result(old, warnings=remarks_on(new.cron), unknown=[unknown])
+        return Result(old, warnings=remarks_on(new.cron), notes=notes, unknown=[unknown])
     schedule = await client.schedules._put(
         new.name,
-        new.topic,
+        to.topic,
         new.value,
         new.key,
-        new.headers,
+        headers,
         cron=new.cron,
         zone=new.zone,
         skip_if_pending=new.skip_if_pending,
         timeout=guard.timeout,
     )
-    return Result(schedule, warnings=remarks_on(new.cron))
+    return Result(schedule, warnings=remarks_on(new.cron), notes=notes)
+
+
+async def _refuse_replacing_anothers(client: Client, guard: Guard, name: str, to: Destination) -> None:
+    """The queues of a topic share the names of its schedules."""
+    if to.attached is None or (old := (await find_schedule(client, guard, name, to.topic)).value) is None:
+        return
+    record = await readable_record(client, old, Deadline(guard.timeout))
+    if record is None or not to.takes(record.key, tuple((one.name, one.value) for one in record.headers)):
+        message = f"the topic {to.topic} has a schedule {name!r} that may be for other readers than {to.attached.name}"
+        raise InvalidRequest(message, hint="choose another name, or delete that schedule", code="INVALID_REQUEST")
 
 
 async def find_schedule(client: Client, guard: Guard, name: str, topic: str | None) -> Result[Schedule | None]:
@@ -106,6 +133,33 @@ async def readable_record(client: Client, schedule: Schedule, deadline: Deadline
     with suppress(QuorumlogError):
         return await client.schedules._record(schedule, deadline)
     return None
+
+
+async def readable_records(client: Client, schedules: Sequence[Schedule], deadline: Deadline) -> list[pb.Record | None]:
+    """Return `readable_record` for each, or None once the deadline has passed."""
+    records: list[pb.Record | None] = [None] * len(schedules)
+    unread = list(enumerate(schedules))
+
+    async def read() -> None:
+        while unread and not deadline.passed:
+            at, schedule = unread.pop()
+            records[at] = await readable_record(client, schedule, deadline)
+
+    await asyncio.gather(*(read() for _ in range(CONCURRENT_CALLS)))
+    return records
+
+
+async def find_contents(client: Client, guard: Guard, schedules: Sequence[Schedule]) -> Result[list[ScheduleContent]]:
+    """Say for each schedule what its topic and rule do not."""
+    queues = {}
+    if any(one.topic.startswith("amqp.") for one in schedules):  # see stored_name
+        with suppress(Retriable):
+            listed = await client.activity.queues(timeout=guard.timeout)
+            queues = {one.stored_as: amqp_resource(one.vhost, one.name) for one in listed if one.amqp}
+    records = await readable_records(client, schedules, Deadline(min(guard.timeout, LEADERS_SECONDS)))
+    return Result(
+        [ScheduleContent(queues.get(one.topic), record) for one, record in zip(schedules, records, strict=True)]
+    )
 
 
 async def read_schedule(client: Client, guard: Guard, name: str, topic: str | None) -> Result[StoredSchedule]:

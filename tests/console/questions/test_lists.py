@@ -3,6 +3,7 @@
 import pika
 import pytest
 
+from quorumlog.cli.main import main
 from quorumlog.common.acls import Acl
 from tests.harness.waiting import until
 from tests.node.mqtt.clients import Device
@@ -116,3 +117,26 @@ def _schedules_of_two_virtual_hosts(browser, visit, client, http):
     browser.find("#question", "virtual host lists2")
     browser.confirm("deleted")
     assert [one["vhost"] for one in http("GET /api/schedules?q=digest")["schedules"]["items"]] == ["lists"]
+
+
+def test_a_message_goes_where_its_form_says(cluster, browser, visit, client, tmp_path):
+    client.topics.create("parcels", partitions=1)
+    for name, tags in {"parcels-eu": ["de", "fr"], "parcels-fr": ["fr"], "parcels-all": None}.items():
+        client.queues.create(name, topic="parcels", tags=tags)
+    client.groups.reset("customs", "parcels", to="earliest")
+    visit("/queues/parcels-eu")
+    browser.click("button", "Send message")
+    browser.find("#send a", "parcels")
+    assert "parcels-fr" not in browser.find("#send .foreseen", "parcels-all").text
+    browser.fill("#send", tag="fr", value="wine")
+    assert "customs" in browser.find("#send .foreseen", "parcels-fr").text
+    browser.click("#send .primary")
+    browser.find("#toast", "topic parcels")
+    browser.find("#rows", "wine")
+
+    (file := tmp_path / "parcels.txt").write_text("cheese\n")
+    assert [main(["produce", name, str(file), "-b", cluster.bootstrap]) for name in ("parcels-fr", "parcels-eu")] == [
+        0,
+        1,
+    ]
+    assert [one.value for one in client.queues.peek("parcels-fr")] == [b"wine", b"cheese"]

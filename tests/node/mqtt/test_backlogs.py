@@ -8,12 +8,12 @@ from random import Random
 
 import pytest
 
+from quorumlog.common.mqtt_matching import covers
 from quorumlog.node.mqtt import pending_matches
 from quorumlog.node.mqtt import state as sessions
 from quorumlog.node.mqtt.backlog import OffsetRanges, SessionBacklog
 from quorumlog.node.mqtt.pending_matches import PendingMatches, finished_matches
 from quorumlog.node.mqtt.state import StoredSessions
-from quorumlog.node.util.mqtt_filters import covers
 from quorumlog.proto import mqtt_pb2 as mq
 
 FILTERS = [b"a", b"b", b"c", b"+"]

@@ -3,8 +3,9 @@
 import re
 from itertools import product
 
+from quorumlog.common.mqtt_matching import covers
 from quorumlog.node.security.decisions import check_acl
-from quorumlog.node.util.mqtt_filters import Trie, covers, intersection, is_filter, is_topic, overlap
+from quorumlog.node.util.mqtt_filters import Trie, intersection, is_filter, is_topic, overlap
 from quorumlog.proto import client_pb2 as pb
 
 

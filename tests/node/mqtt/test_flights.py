@@ -8,9 +8,10 @@ from random import Random
 
 import pytest
 
+from quorumlog.common.mqtt_matching import covers
 from quorumlog.node.mqtt import flights as module
 from quorumlog.node.mqtt.flights import NOT_IN_LOG, Flights, MqttDelivery
-from quorumlog.node.util.mqtt_filters import Trie, covers
+from quorumlog.node.util.mqtt_filters import Trie
 from quorumlog.proto import mqtt_pb2 as mq
 
 
