@@ -15,7 +15,7 @@ function table(changes) {
 export function ask(question, consequence, changes = []) {
   const dialog = $("#confirm");
   $("#question").textContent = visible(question);
-  $("#consequence").textContent = visible(consequence);
+  $("#consequence").replaceChildren(...visible(consequence).split(/(?<=\n)/).map((line) => element("span", "", line)));
   $("#preview").replaceChildren(...(changes.length ? [table(changes)] : []));
   $(".primary", dialog).hidden = false;
   dialog.returnValue = "";

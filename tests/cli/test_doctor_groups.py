@@ -54,6 +54,17 @@ def test_a_first_look_knows_the_age_of_a_hung_members_commit():
     assert " 2 hours " in stuck.message
 
 
+def test_the_time_in_which_a_member_had_nothing_to_read_does_not_count():
+    member = pb.GroupMember(owned=[{"topic": "orders"}], commit_age_ms=7_200_000)
+    history = History()
+    idle = lagging(0, member)
+    idle.groups[NAME].lags.clear()
+    history.add(idle)
+    history.add(lagging(5, member))
+    _, (stuck,) = history.add(lagging(40, member))
+    assert " 40 seconds " in stuck.message
+
+
 def test_an_archiver_may_lag_between_two_files():
     name = f"{GROUP_PREFIX}lake"
     for members in (), (pb.GroupMember(owned=[{"topic": "orders"}]),):

@@ -192,6 +192,14 @@ def test_a_teams_user_causes_no_false_finding_or_refusal(site, browser, pki):
     assert [one for one in events if one["event"] == "denied"] == []
 
 
+def test_changing_the_own_password_is_confirmed_on_the_login_page(site, browser):
+    create_user(site, "changer")
+    log_in(browser, f"{site.url}/users", "changer")
+    browser.submit("Change password", password="another one", repeated="another one")
+    browser.find(".login")
+    browser.find("#toast", "changed")
+
+
 @pytest.mark.parametrize("how", ["password", "deletion"])
 def test_a_session_stays_ended_when_its_password_is_valid_again(site, browser, how):
     users = site.admin.users

@@ -1,6 +1,7 @@
 """For how long the members of consumer groups have had records to read without committing any."""
 
 from collections.abc import Mapping
+from math import inf
 from typing import NamedTuple
 
 from quorumlog.proto import client_pb2 as pb
@@ -9,12 +10,22 @@ from quorumlog.tools.diagnosis.consumers import GroupProgress
 from quorumlog.tools.diagnosis.sample import Sample
 
 
+class _Stall(NamedTuple):
+    """When a member stopped getting on, in monotonic seconds. For one that gets on, these are the last two samples."""
+
+    after: float
+    """The last sample before that; -inf if there was none."""
+    since: float
+    """The first sample with its present offsets and a lag."""
+
+
 class _Watched(NamedTuple):
     """A consumer group at its latest sample."""
 
+    at: float
     progress: GroupProgress
-    since: Mapping[str, float]
-    """By member id: the time of the first sample from which it is stalled; else that of the latest."""
+    stalls: Mapping[str, _Stall]
+    """By member id."""
 
 
 class Stalls:
@@ -28,16 +39,22 @@ class Stalls:
         if sample.examination.coordinated.complete:
             self._groups = {name: one for name, one in self._groups.items() if name in sample.groups}
         for name, group in sample.groups.items():
-            since = {member.member_id: sample.at for member in group.members}
-            if (before := self._groups.get(name)) is not None:
-                stalled = (one.member_id for one in group.members if is_stalled(one, before.progress, group))
-                since |= {member_id: before.since[member_id] for member_id in stalled}
-            self._groups[name] = _Watched(group, since)
+            before = self._groups.get(name)
+            stalls = {}
+            for member in group.members:
+                if before is not None and is_stalled(member, before.progress, group):
+                    stalls[member.member_id] = before.stalls[member.member_id]
+                else:
+                    stalls[member.member_id] = _Stall(after=before.at if before else -inf, since=sample.at)
+            self._groups[name] = _Watched(sample.at, group, stalls)
 
     def seconds(self, group: str, member: pb.GroupMember, now: float) -> float:
-        """At least how long a member has committed nothing. Its coordinator knows that only after a first commit."""
-        since = self._groups[group].since.get(member.member_id, now) if group in self._groups else now
-        return max(now - since, member.commit_age_ms / 1000)
+        """At least how long a member of the latest sample has committed nothing.
+
+        The age of its last commit covers the time in which nobody watched. It does not count while it was seen idle.
+        """
+        stall = self._groups[group].stalls[member.member_id] if group in self._groups else _Stall(-inf, now)
+        return max(now - stall.since, min(member.commit_age_ms / 1000, now - stall.after))
 
 
 def is_stalled(member: pb.GroupMember, before: GroupProgress, after: GroupProgress) -> bool:

@@ -43,12 +43,14 @@ class Result[T]:
     """Set if a script must not go on, although there is a value to show. A command exits with this error."""
 
 
-async def check_losses(client: Client, guard: Guard, call: Call, warnings: Sequence[str] = ()) -> Preview:
+async def check_losses(
+    client: Client, guard: Guard, call: Call, warnings: Sequence[str] = (), consequences: Sequence[str] = ()
+) -> Preview:
     """Ask what a call would destroy. Unless this is a dry run, raises NotConfirmed if that is more than it may.
 
     A refusal carries `warnings` as notes, so that the user reads them before confirming.
     """
-    preview = Preview(call, await ask_losses(client._cluster, call, guard.timeout))
+    preview = Preview(call, await ask_losses(client._cluster, call, guard.timeout), consequences=consequences)
     try:
         if not guard.dry_run:
             preview.require(guard.confirm, guard.confirm_option)

@@ -14,6 +14,7 @@ from quorumlog.core.queues.settings import QueueChanges, QueueInfo
 from quorumlog.core.refusals import needing
 from quorumlog.errors import UnknownQueue
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.tools.notation.text import counted
 from quorumlog.tools.operations.action import Guard, Result, check_losses
 
 
@@ -79,14 +80,18 @@ async def delete_queue(
     deadline = Deadline(guard.timeout)
     try:
         queue = await find_queue(client.activity, name, vhost, guard.timeout)
+        workers = queue.consumers if queue else 0
+        running = [f"It is in use by {counted(workers, 'running worker')}."] if workers else []
         if queue is None or is_work_queue(queue):
             with needing("delete"):  # with its id, a confirmation covers no later queue of this name
                 (stored,) = await list_queues(client._cluster, require_queue_name(stored_as(queue, name)), deadline)
-            preview = await check_losses(client, guard, losses.delete_queue(stored.name, stored.queue_id))
+            call = losses.delete_queue(stored.name, stored.queue_id)
+            preview = await check_losses(client, guard, call, consequences=running)
             if not guard.dry_run:
                 await client.queues.delete(stored.name, timeout=guard.timeout)
         else:
-            preview = await check_losses(client, guard, losses.delete_amqp_queue(queue.vhost, queue.name))
+            call = losses.delete_amqp_queue(queue.vhost, queue.name)
+            preview = await check_losses(client, guard, call, consequences=running)
             if not guard.dry_run:
                 await client.amqp.delete_queue(queue.name, vhost=queue.vhost, timeout=guard.timeout)
     except UnknownQueue:

@@ -25,10 +25,8 @@ def test_a_period_has_the_records_of_the_command_line_and_a_tail_follows_a_new_t
     period = "from=time&time=2026-01-31T12:00:20&until=time&until_time=2026-01-31T12:00:40"
     visit(f"/topics/late?{period}")
     browser.find("#progress", "2 shown")
-    assert browser.driver.execute_script("return [...rows.children].map((one) => one.record.value)") == [
-        "at 30",
-        "at 20",
-    ]
+    shown = browser.driver.execute_script("return [...rows.children].map((one) => one.record)")
+    assert values(shown) == ["at 30", "at 20"]
     download = browser.find("#download").get_attribute("href").partition(http.address)[2]
     printed = run(f"consume late -o @{NOON + 20} --until @{NOON + 40} --output json")
     assert list(map(json.loads, http(f"GET {download}").splitlines())) == list(map(json.loads, printed.splitlines()))

@@ -11,6 +11,7 @@ from quorumlog.errors import InvalidRequest, NoLeader
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.tools.operations.action import Guard
 from quorumlog.tools.operations.previews import NotConfirmed
+from quorumlog.tools.operations.queues import delete_queue
 from quorumlog.tools.operations.topics import alter_topic, create_topic, delete_topic, replication_factor
 from tests.outages.scenes import play
 
@@ -103,6 +104,7 @@ def test_a_deletion_names_the_readers_that_lose_nothing():
             assert "group 'live' (1 consumer), queue 'jobs' (1 worker)" in running
             assert (GROUP_PREFIX in archiver, mirror in mirrored, "'resting'" in stopped) == (True, True, True)
             assert "PLACE/used/" in files
+            assert "1 running worker" in (await delete_queue(client, DRY_RUN, "jobs", None)).preview.consequences[0]
             with pytest.raises(NotConfirmed) as refusal:
                 await delete_topic(client, GUARD, "used")
             assert refusal.value.shown["consequences"] == dry_run.preview.consequences
