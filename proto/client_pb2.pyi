@@ -6361,11 +6361,13 @@ class Settlement(_message.Message):
         DESCRIPTOR: _descriptor.EnumDescriptor
         PAUSE_NONE: Settlement._Pause.ValueType  # 0
         PAUSE_KEY: Settlement._Pause.ValueType  # 1
+        """the messages with the same key, or all that have none"""
         PAUSE_QUEUE: Settlement._Pause.ValueType  # 2
 
     class Pause(_Pause, metaclass=_PauseEnumTypeWrapper): ...
     PAUSE_NONE: Settlement.Pause.ValueType  # 0
     PAUSE_KEY: Settlement.Pause.ValueType  # 1
+    """the messages with the same key, or all that have none"""
     PAUSE_QUEUE: Settlement.Pause.ValueType  # 2
 
     LEASE_FIELD_NUMBER: _builtins.int
@@ -6397,7 +6399,7 @@ class Settlement(_message.Message):
     to_back: _builtins.bool
     """NACK: an AMQP quorum queue without a delivery limit puts it last"""
     pause: Global___Settlement.Pause.ValueType
-    """POSTPONE: what else waits until `delay_ms` has passed"""
+    """POSTPONE: what else waits for `delay_ms`, on all partitions, even if the lease was lost"""
     @_builtins.property
     def lease(self) -> Global___Lease: ...
     def __init__(
@@ -6429,6 +6431,40 @@ class Settlement(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__progress) -> _WhichOneofReturnType__progress | None: ...
 
 Global___Settlement: _TypeAlias = Settlement  # noqa: Y015
+
+@_typing.final
+class QueuePause(_message.Message):
+    """What waits because of a settlement with `pause`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_HASH_FIELD_NUMBER: _builtins.int
+    ENDS_MS_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    key_hash: _builtins.int
+    """as in WorkResponse.paused_keys; 2: the whole queue"""
+    ends_ms: _builtins.int
+    """by the cluster's wall clock"""
+    partition: _builtins.int
+    """of the message whose settlement asked for it"""
+    offset: _builtins.int
+    """of that message, which may be gone"""
+    def __init__(
+        self,
+        *,
+        key_hash: _builtins.int = ...,
+        ends_ms: _builtins.int = ...,
+        partition: _builtins.int = ...,
+        offset: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ends_ms", b"ends_ms", "key_hash", b"key_hash", "offset", b"offset", "partition", b"partition"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___QueuePause: _TypeAlias = QueuePause  # noqa: Y015
 
 @_typing.final
 class WorkOpen(_message.Message):
@@ -6856,6 +6892,9 @@ class WorkResponse(_message.Message):
     MAY_WORK_AHEAD_FIELD_NUMBER: _builtins.int
     WANTED_IF_STUCK_FIELD_NUMBER: _builtins.int
     STREAM_ID_FIELD_NUMBER: _builtins.int
+    MAY_PAUSE_FIELD_NUMBER: _builtins.int
+    PAUSED_QUEUE_FIELD_NUMBER: _builtins.int
+    PAUSED_KEYS_FIELD_NUMBER: _builtins.int
     committed: _builtins.int
     """the request with this sequence is committed"""
     lease_ms: _builtins.int
@@ -6868,6 +6907,10 @@ class WorkResponse(_message.Message):
     """with `wanted`: others were served since, so release up to this many if all handlers are stuck"""
     stream_id: _builtins.int
     """sent on opening, from 0.9: tells this stream from the worker's others on this leader"""
+    may_pause: _builtins.bool
+    """sent on opening, and after `renew`: the cluster takes Settlement.pause"""
+    paused_queue: _builtins.bool
+    """These two tell of pauses that have begun, and on opening of all. Release the jobs that they cover and that have not begun."""
     @_builtins.property
     def error(self) -> Global___Error:
         """ends a stream; if it is retriable, open another and repeat what is uncommitted"""
@@ -6890,6 +6933,10 @@ class WorkResponse(_message.Message):
     def cancelled(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """leases whose jobs should stop; told again after a claim, and in Settle after a RENEW"""
 
+    @_builtins.property
+    def paused_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """each is the key's 8-byte BLAKE2b, big-endian, with the lowest bit set; 0: no key"""
+
     def __init__(
         self,
         *,
@@ -6905,10 +6952,13 @@ class WorkResponse(_message.Message):
         may_work_ahead: _builtins.bool = ...,
         wanted_if_stuck: _builtins.int = ...,
         stream_id: _builtins.int = ...,
+        may_pause: _builtins.bool = ...,
+        paused_queue: _builtins.bool = ...,
+        paused_keys: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_wanted", b"_wanted", "deliveries", b"deliveries", "error", b"error", "wanted", b"wanted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_wanted", b"_wanted", "cancelled", b"cancelled", "committed", b"committed", "deliveries", b"deliveries", "error", b"error", "lease_ms", b"lease_ms", "lost", b"lost", "may_work_ahead", b"may_work_ahead", "refused", b"refused", "started", b"started", "stream_id", b"stream_id", "wanted", b"wanted", "wanted_if_stuck", b"wanted_if_stuck"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_wanted", b"_wanted", "cancelled", b"cancelled", "committed", b"committed", "deliveries", b"deliveries", "error", b"error", "lease_ms", b"lease_ms", "lost", b"lost", "may_pause", b"may_pause", "may_work_ahead", b"may_work_ahead", "paused_keys", b"paused_keys", "paused_queue", b"paused_queue", "refused", b"refused", "started", b"started", "stream_id", b"stream_id", "wanted", b"wanted", "wanted_if_stuck", b"wanted_if_stuck"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__wanted: _TypeAlias = _typing.Literal["wanted"]  # noqa: Y015
     _WhichOneofArgType__wanted: _TypeAlias = _typing.Literal["_wanted", b"_wanted"]  # noqa: Y015

@@ -4685,6 +4685,7 @@ class QueueUpdate(_message.Message):
     JOBS_FIELD_NUMBER: _builtins.int
     DELAYED_JOBS_FIELD_NUMBER: _builtins.int
     MOVE_SOURCE_FIELD_NUMBER: _builtins.int
+    PAUSES_FIELD_NUMBER: _builtins.int
     queue_id: _builtins.int
     scanned: _builtins.int
     """records below are counted in the backlogs"""
@@ -4758,6 +4759,10 @@ class QueueUpdate(_message.Message):
     def delayed_jobs(self) -> Global___ScreenedTimers:
         """with `remember`; in no snapshot"""
 
+    @_builtins.property
+    def pauses(self) -> _containers.RepeatedCompositeFieldContainer[_client_pb2.QueuePause]:
+        """each replaces that of its key; one without an end removes it; level 15"""
+
     def __init__(
         self,
         *,
@@ -4785,16 +4790,45 @@ class QueueUpdate(_message.Message):
         jobs: Global___JobRows | None = ...,
         delayed_jobs: Global___ScreenedTimers | None = ...,
         move_source: _builtins.int = ...,
+        pauses: _abc.Iterable[_client_pb2.QueuePause] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_reached", b"_reached", "delayed_jobs", b"delayed_jobs", "jobs", b"jobs", "new_tags", b"new_tags", "reached", b"reached", "resignation", b"resignation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_reached", b"_reached", "attached", b"attached", "backlogs", b"backlogs", "counted_passes", b"counted_passes", "dead_by_minute", b"dead_by_minute", "delayed_jobs", b"delayed_jobs", "delivered_ms", b"delivered_ms", "detached", b"detached", "follows_retention", b"follows_retention", "jobs", b"jobs", "move_source", b"move_source", "moves_begun", b"moves_begun", "moves_ended", b"moves_ended", "new_tags", b"new_tags", "open_offsets", b"open_offsets", "open_rows", b"open_rows", "queue_id", b"queue_id", "reached", b"reached", "removed", b"removed", "reopened", b"reopened", "resignation", b"resignation", "scanned", b"scanned", "settled", b"settled", "totals", b"totals", "window", b"window"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_reached", b"_reached", "attached", b"attached", "backlogs", b"backlogs", "counted_passes", b"counted_passes", "dead_by_minute", b"dead_by_minute", "delayed_jobs", b"delayed_jobs", "delivered_ms", b"delivered_ms", "detached", b"detached", "follows_retention", b"follows_retention", "jobs", b"jobs", "move_source", b"move_source", "moves_begun", b"moves_begun", "moves_ended", b"moves_ended", "new_tags", b"new_tags", "open_offsets", b"open_offsets", "open_rows", b"open_rows", "pauses", b"pauses", "queue_id", b"queue_id", "reached", b"reached", "removed", b"removed", "reopened", b"reopened", "resignation", b"resignation", "scanned", b"scanned", "settled", b"settled", "totals", b"totals", "window", b"window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__reached: _TypeAlias = _typing.Literal["reached"]  # noqa: Y015
     _WhichOneofArgType__reached: _TypeAlias = _typing.Literal["_reached", b"_reached"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__reached) -> _WhichOneofReturnType__reached | None: ...
 
 Global___QueueUpdate: _TypeAlias = QueueUpdate  # noqa: Y015
+
+@_typing.final
+class PauseRequest(_message.Message):
+    """From the leader of one partition of a queue to that of another. From level 15."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SOURCE_FIELD_NUMBER: _builtins.int
+    PAUSES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def source(self) -> _client_pb2.QueuePartition:
+        """the partition that is to pause too"""
+
+    @_builtins.property
+    def pauses(self) -> _containers.RepeatedCompositeFieldContainer[_client_pb2.QueuePause]: ...
+    def __init__(
+        self,
+        *,
+        source: _client_pb2.QueuePartition | None = ...,
+        pauses: _abc.Iterable[_client_pb2.QueuePause] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["pauses", b"pauses", "source", b"source"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PauseRequest: _TypeAlias = PauseRequest  # noqa: Y015
 
 @_typing.final
 class MoveRun(_message.Message):

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fquorumlog/proto/messaging.proto\x12\x16quorumlog.messaging.v1\"\xb7\x01\n\x07Message\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\x12=\n\x07headers\x18\x03 \x03(\x0b\x32,.quorumlog.messaging.v1.Message.HeadersEntry\x12\x11\n\ttombstone\x18\x04 \x01(\x08\x12\x0e\n\x06job_id\x18\x05 \x01(\t\x1a.\n\x0cHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\"f\n\x0ePublishRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x31\n\x08messages\x18\x02 \x03(\x0b\x32\x1f.quorumlog.messaging.v1.Message\x12\x12\n\nrequest_id\x18\x03 \x01(\t\"\x11\n\x0fPublishResponse\"\xcf\x03\n\x0e\x43onsumeRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12\x13\n\x0bmax_unacked\x18\x03 \x01(\r\x12\x0b\n\x03\x61\x63k\x18\x04 \x03(\t\x12\r\n\x05retry\x18\x05 \x03(\t\x12\x0e\n\x06reject\x18\x06 \x03(\t\x12,\n\x05start\x18\x07 \x01(\x0e\x32\x1d.quorumlog.messaging.v1.Start\x12\r\n\x05lists\x18\x08 \x01(\x08\x12\x11\n\tuse_lease\x18\t \x01(\x08\x12\x0c\n\x04stop\x18\n \x01(\x08\x12\x11\n\ttemporary\x18\x0b \x01(\x08\x12\x46\n\x08progress\x18\x0c \x03(\x0b\x32\x34.quorumlog.messaging.v1.ConsumeRequest.ProgressEntry\x12\x44\n\x07results\x18\r \x03(\x0b\x32\x33.quorumlog.messaging.v1.ConsumeRequest.ResultsEntry\x1a/\n\rProgressEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\x1a.\n\x0cResultsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\"\xab\x02\n\x0f\x43onsumeResponse\x12\x0e\n\x06\x61\x63k_id\x18\x01 \x01(\t\x12\x30\n\x07message\x18\x02 \x01(\x0b\x32\x1f.quorumlog.messaging.v1.Message\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\x11\n\tpartition\x18\x04 \x01(\r\x12\x0e\n\x06offset\x18\x05 \x01(\x03\x12\x14\n\x0ctimestamp_ms\x18\x06 \x01(\x03\x12\x34\n\ndeliveries\x18\x07 \x03(\x0b\x32 .quorumlog.messaging.v1.Delivery\x12\x0f\n\x07warning\x18\x08 \x01(\t\x12\x0e\n\x06job_id\x18\t \x01(\t\x12\x15\n\x08progress\x18\n \x01(\x0cH\x00\x88\x01\x01\x12\x11\n\tcancelled\x18\x0b \x03(\tB\x0b\n\t_progress\"\xca\x01\n\x08\x44\x65livery\x12\x0e\n\x06\x61\x63k_id\x18\x01 \x01(\t\x12\x30\n\x07message\x18\x02 \x01(\x0b\x32\x1f.quorumlog.messaging.v1.Message\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\x11\n\tpartition\x18\x04 \x01(\r\x12\x0e\n\x06offset\x18\x05 \x01(\x03\x12\x14\n\x0ctimestamp_ms\x18\x06 \x01(\x03\x12\x0e\n\x06job_id\x18\x07 \x01(\t\x12\x15\n\x08progress\x18\x08 \x01(\x0cH\x00\x88\x01\x01\x42\x0b\n\t_progress\"\xbf\x01\n\x03Job\x12/\n\x05state\x18\x01 \x01(\x0e\x32 .quorumlog.messaging.v1.JobState\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12\x0e\n\x06worker\x18\x03 \x01(\t\x12\x0e\n\x06\x64ue_ms\x18\x04 \x01(\x03\x12\x15\n\x08progress\x18\x05 \x01(\x0cH\x00\x88\x01\x01\x12\x13\n\x06result\x18\x06 \x01(\x0cH\x01\x88\x01\x01\x12\x12\n\nlast_error\x18\x07 \x01(\tB\x0b\n\t_progressB\t\n\x07_result\".\n\rGetJobRequest\x12\r\n\x05queue\x18\x01 \x01(\t\x12\x0e\n\x06job_id\x18\x02 \x01(\t\":\n\x0eGetJobResponse\x12(\n\x03job\x18\x01 \x01(\x0b\x32\x1b.quorumlog.messaging.v1.Job\"/\n\x0eWaitJobRequest\x12\r\n\x05queue\x18\x01 \x01(\t\x12\x0e\n\x06job_id\x18\x02 \x01(\t\";\n\x0fWaitJobResponse\x12(\n\x03job\x18\x01 \x01(\x0b\x32\x1b.quorumlog.messaging.v1.Job\"1\n\x10\x43\x61ncelJobRequest\x12\r\n\x05queue\x18\x01 \x01(\t\x12\x0e\n\x06job_id\x18\x02 \x01(\t\"=\n\x11\x43\x61ncelJobResponse\x12(\n\x03job\x18\x01 \x01(\x0b\x32\x1b.quorumlog.messaging.v1.Job*^\n\x05Start\x12\x15\n\x11START_UNSPECIFIED\x10\x00\x12\x12\n\x0eSTART_EARLIEST\x10\x01\x12\x10\n\x0cSTART_LATEST\x10\x02\x12\x18\n\x14START_EARLIEST_LOCAL\x10\x03*\xdd\x01\n\x08JobState\x12\x19\n\x15JOB_STATE_UNSPECIFIED\x10\x00\x12\x15\n\x11JOB_STATE_DELAYED\x10\x01\x12\x15\n\x11JOB_STATE_WAITING\x10\x02\x12\x15\n\x11JOB_STATE_RUNNING\x10\x03\x12\x16\n\x12JOB_STATE_RETRYING\x10\x04\x12\x18\n\x14JOB_STATE_CANCELLING\x10\x05\x12\x12\n\x0eJOB_STATE_DONE\x10\x06\x12\x12\n\x0eJOB_STATE_DEAD\x10\x07\x12\x17\n\x13JOB_STATE_CANCELLED\x10\x08\x32\xe5\x03\n\x10MessagingService\x12Z\n\x07Publish\x12&.quorumlog.messaging.v1.PublishRequest\x1a\'.quorumlog.messaging.v1.PublishResponse\x12^\n\x07\x43onsume\x12&.quorumlog.messaging.v1.ConsumeRequest\x1a\'.quorumlog.messaging.v1.ConsumeResponse(\x01\x30\x01\x12W\n\x06GetJob\x12%.quorumlog.messaging.v1.GetJobRequest\x1a&.quorumlog.messaging.v1.GetJobResponse\x12Z\n\x07WaitJob\x12&.quorumlog.messaging.v1.WaitJobRequest\x1a\'.quorumlog.messaging.v1.WaitJobResponse\x12`\n\tCancelJob\x12(.quorumlog.messaging.v1.CancelJobRequest\x1a).quorumlog.messaging.v1.CancelJobResponseBB\n\x1aorg.quorumlog.messaging.v1P\x01Z\"quorumlog/messaging/v1;messagingv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fquorumlog/proto/messaging.proto\x12\x16quorumlog.messaging.v1\"\xb7\x01\n\x07Message\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\x12=\n\x07headers\x18\x03 \x03(\x0b\x32,.quorumlog.messaging.v1.Message.HeadersEntry\x12\x11\n\ttombstone\x18\x04 \x01(\x08\x12\x0e\n\x06job_id\x18\x05 \x01(\t\x1a.\n\x0cHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\"f\n\x0ePublishRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x31\n\x08messages\x18\x02 \x03(\x0b\x32\x1f.quorumlog.messaging.v1.Message\x12\x12\n\nrequest_id\x18\x03 \x01(\t\"\x11\n\x0fPublishResponse\"\x81\x04\n\x0e\x43onsumeRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12\x13\n\x0bmax_unacked\x18\x03 \x01(\r\x12\x0b\n\x03\x61\x63k\x18\x04 \x03(\t\x12\r\n\x05retry\x18\x05 \x03(\t\x12\x0e\n\x06reject\x18\x06 \x03(\t\x12,\n\x05start\x18\x07 \x01(\x0e\x32\x1d.quorumlog.messaging.v1.Start\x12\r\n\x05lists\x18\x08 \x01(\x08\x12\x11\n\tuse_lease\x18\t \x01(\x08\x12\x0c\n\x04stop\x18\n \x01(\x08\x12\x11\n\ttemporary\x18\x0b \x01(\x08\x12\x46\n\x08progress\x18\x0c \x03(\x0b\x32\x34.quorumlog.messaging.v1.ConsumeRequest.ProgressEntry\x12\x44\n\x07results\x18\r \x03(\x0b\x32\x33.quorumlog.messaging.v1.ConsumeRequest.ResultsEntry\x12\x30\n\x07release\x18\x0e \x03(\x0b\x32\x1f.quorumlog.messaging.v1.Release\x1a/\n\rProgressEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\x1a.\n\x0cResultsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\"Y\n\x07Release\x12\x0e\n\x06\x61\x63k_id\x18\x01 \x01(\t\x12\x10\n\x08\x64\x65lay_ms\x18\x02 \x01(\x04\x12,\n\x05pause\x18\x03 \x01(\x0e\x32\x1d.quorumlog.messaging.v1.Pause\"\xab\x02\n\x0f\x43onsumeResponse\x12\x0e\n\x06\x61\x63k_id\x18\x01 \x01(\t\x12\x30\n\x07message\x18\x02 \x01(\x0b\x32\x1f.quorumlog.messaging.v1.Message\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\x11\n\tpartition\x18\x04 \x01(\r\x12\x0e\n\x06offset\x18\x05 \x01(\x03\x12\x14\n\x0ctimestamp_ms\x18\x06 \x01(\x03\x12\x34\n\ndeliveries\x18\x07 \x03(\x0b\x32 .quorumlog.messaging.v1.Delivery\x12\x0f\n\x07warning\x18\x08 \x01(\t\x12\x0e\n\x06job_id\x18\t \x01(\t\x12\x15\n\x08progress\x18\n \x01(\x0cH\x00\x88\x01\x01\x12\x11\n\tcancelled\x18\x0b \x03(\tB\x0b\n\t_progress\"\xca\x01\n\x08\x44\x65livery\x12\x0e\n\x06\x61\x63k_id\x18\x01 \x01(\t\x12\x30\n\x07message\x18\x02 \x01(\x0b\x32\x1f.quorumlog.messaging.v1.Message\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\x11\n\tpartition\x18\x04 \x01(\r\x12\x0e\n\x06offset\x18\x05 \x01(\x03\x12\x14\n\x0ctimestamp_ms\x18\x06 \x01(\x03\x12\x0e\n\x06job_id\x18\x07 \x01(\t\x12\x15\n\x08progress\x18\x08 \x01(\x0cH\x00\x88\x01\x01\x42\x0b\n\t_progress\"\xbf\x01\n\x03Job\x12/\n\x05state\x18\x01 \x01(\x0e\x32 .quorumlog.messaging.v1.JobState\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12\x0e\n\x06worker\x18\x03 \x01(\t\x12\x0e\n\x06\x64ue_ms\x18\x04 \x01(\x03\x12\x15\n\x08progress\x18\x05 \x01(\x0cH\x00\x88\x01\x01\x12\x13\n\x06result\x18\x06 \x01(\x0cH\x01\x88\x01\x01\x12\x12\n\nlast_error\x18\x07 \x01(\tB\x0b\n\t_progressB\t\n\x07_result\".\n\rGetJobRequest\x12\r\n\x05queue\x18\x01 \x01(\t\x12\x0e\n\x06job_id\x18\x02 \x01(\t\":\n\x0eGetJobResponse\x12(\n\x03job\x18\x01 \x01(\x0b\x32\x1b.quorumlog.messaging.v1.Job\"/\n\x0eWaitJobRequest\x12\r\n\x05queue\x18\x01 \x01(\t\x12\x0e\n\x06job_id\x18\x02 \x01(\t\";\n\x0fWaitJobResponse\x12(\n\x03job\x18\x01 \x01(\x0b\x32\x1b.quorumlog.messaging.v1.Job\"1\n\x10\x43\x61ncelJobRequest\x12\r\n\x05queue\x18\x01 \x01(\t\x12\x0e\n\x06job_id\x18\x02 \x01(\t\"=\n\x11\x43\x61ncelJobResponse\x12(\n\x03job\x18\x01 \x01(\x0b\x32\x1b.quorumlog.messaging.v1.Job*^\n\x05Start\x12\x15\n\x11START_UNSPECIFIED\x10\x00\x12\x12\n\x0eSTART_EARLIEST\x10\x01\x12\x10\n\x0cSTART_LATEST\x10\x02\x12\x18\n\x14START_EARLIEST_LOCAL\x10\x03*>\n\x05Pause\x12\x15\n\x11PAUSE_UNSPECIFIED\x10\x00\x12\r\n\tPAUSE_KEY\x10\x01\x12\x0f\n\x0bPAUSE_QUEUE\x10\x02*\xdd\x01\n\x08JobState\x12\x19\n\x15JOB_STATE_UNSPECIFIED\x10\x00\x12\x15\n\x11JOB_STATE_DELAYED\x10\x01\x12\x15\n\x11JOB_STATE_WAITING\x10\x02\x12\x15\n\x11JOB_STATE_RUNNING\x10\x03\x12\x16\n\x12JOB_STATE_RETRYING\x10\x04\x12\x18\n\x14JOB_STATE_CANCELLING\x10\x05\x12\x12\n\x0eJOB_STATE_DONE\x10\x06\x12\x12\n\x0eJOB_STATE_DEAD\x10\x07\x12\x17\n\x13JOB_STATE_CANCELLED\x10\x08\x32\xe5\x03\n\x10MessagingService\x12Z\n\x07Publish\x12&.quorumlog.messaging.v1.PublishRequest\x1a\'.quorumlog.messaging.v1.PublishResponse\x12^\n\x07\x43onsume\x12&.quorumlog.messaging.v1.ConsumeRequest\x1a\'.quorumlog.messaging.v1.ConsumeResponse(\x01\x30\x01\x12W\n\x06GetJob\x12%.quorumlog.messaging.v1.GetJobRequest\x1a&.quorumlog.messaging.v1.GetJobResponse\x12Z\n\x07WaitJob\x12&.quorumlog.messaging.v1.WaitJobRequest\x1a\'.quorumlog.messaging.v1.WaitJobResponse\x12`\n\tCancelJob\x12(.quorumlog.messaging.v1.CancelJobRequest\x1a).quorumlog.messaging.v1.CancelJobResponseBB\n\x1aorg.quorumlog.messaging.v1P\x01Z\"quorumlog/messaging/v1;messagingv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -38,10 +38,12 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CONSUMEREQUEST_PROGRESSENTRY']._serialized_options = b'8\001'
   _globals['_CONSUMEREQUEST_RESULTSENTRY']._loaded_options = None
   _globals['_CONSUMEREQUEST_RESULTSENTRY']._serialized_options = b'8\001'
-  _globals['_START']._serialized_start=1867
-  _globals['_START']._serialized_end=1961
-  _globals['_JOBSTATE']._serialized_start=1964
-  _globals['_JOBSTATE']._serialized_end=2185
+  _globals['_START']._serialized_start=2008
+  _globals['_START']._serialized_end=2102
+  _globals['_PAUSE']._serialized_start=2104
+  _globals['_PAUSE']._serialized_end=2166
+  _globals['_JOBSTATE']._serialized_start=2169
+  _globals['_JOBSTATE']._serialized_end=2390
   _globals['_MESSAGE']._serialized_start=60
   _globals['_MESSAGE']._serialized_end=243
   _globals['_MESSAGE_HEADERSENTRY']._serialized_start=197
@@ -51,29 +53,31 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_PUBLISHRESPONSE']._serialized_start=349
   _globals['_PUBLISHRESPONSE']._serialized_end=366
   _globals['_CONSUMEREQUEST']._serialized_start=369
-  _globals['_CONSUMEREQUEST']._serialized_end=832
-  _globals['_CONSUMEREQUEST_PROGRESSENTRY']._serialized_start=737
-  _globals['_CONSUMEREQUEST_PROGRESSENTRY']._serialized_end=784
-  _globals['_CONSUMEREQUEST_RESULTSENTRY']._serialized_start=786
-  _globals['_CONSUMEREQUEST_RESULTSENTRY']._serialized_end=832
-  _globals['_CONSUMERESPONSE']._serialized_start=835
-  _globals['_CONSUMERESPONSE']._serialized_end=1134
-  _globals['_DELIVERY']._serialized_start=1137
-  _globals['_DELIVERY']._serialized_end=1339
-  _globals['_JOB']._serialized_start=1342
-  _globals['_JOB']._serialized_end=1533
-  _globals['_GETJOBREQUEST']._serialized_start=1535
-  _globals['_GETJOBREQUEST']._serialized_end=1581
-  _globals['_GETJOBRESPONSE']._serialized_start=1583
-  _globals['_GETJOBRESPONSE']._serialized_end=1641
-  _globals['_WAITJOBREQUEST']._serialized_start=1643
-  _globals['_WAITJOBREQUEST']._serialized_end=1690
-  _globals['_WAITJOBRESPONSE']._serialized_start=1692
-  _globals['_WAITJOBRESPONSE']._serialized_end=1751
-  _globals['_CANCELJOBREQUEST']._serialized_start=1753
-  _globals['_CANCELJOBREQUEST']._serialized_end=1802
-  _globals['_CANCELJOBRESPONSE']._serialized_start=1804
-  _globals['_CANCELJOBRESPONSE']._serialized_end=1865
-  _globals['_MESSAGINGSERVICE']._serialized_start=2188
-  _globals['_MESSAGINGSERVICE']._serialized_end=2673
+  _globals['_CONSUMEREQUEST']._serialized_end=882
+  _globals['_CONSUMEREQUEST_PROGRESSENTRY']._serialized_start=787
+  _globals['_CONSUMEREQUEST_PROGRESSENTRY']._serialized_end=834
+  _globals['_CONSUMEREQUEST_RESULTSENTRY']._serialized_start=836
+  _globals['_CONSUMEREQUEST_RESULTSENTRY']._serialized_end=882
+  _globals['_RELEASE']._serialized_start=884
+  _globals['_RELEASE']._serialized_end=973
+  _globals['_CONSUMERESPONSE']._serialized_start=976
+  _globals['_CONSUMERESPONSE']._serialized_end=1275
+  _globals['_DELIVERY']._serialized_start=1278
+  _globals['_DELIVERY']._serialized_end=1480
+  _globals['_JOB']._serialized_start=1483
+  _globals['_JOB']._serialized_end=1674
+  _globals['_GETJOBREQUEST']._serialized_start=1676
+  _globals['_GETJOBREQUEST']._serialized_end=1722
+  _globals['_GETJOBRESPONSE']._serialized_start=1724
+  _globals['_GETJOBRESPONSE']._serialized_end=1782
+  _globals['_WAITJOBREQUEST']._serialized_start=1784
+  _globals['_WAITJOBREQUEST']._serialized_end=1831
+  _globals['_WAITJOBRESPONSE']._serialized_start=1833
+  _globals['_WAITJOBRESPONSE']._serialized_end=1892
+  _globals['_CANCELJOBREQUEST']._serialized_start=1894
+  _globals['_CANCELJOBREQUEST']._serialized_end=1943
+  _globals['_CANCELJOBRESPONSE']._serialized_start=1945
+  _globals['_CANCELJOBRESPONSE']._serialized_end=2006
+  _globals['_MESSAGINGSERVICE']._serialized_start=2393
+  _globals['_MESSAGINGSERVICE']._serialized_end=2878
 # @@protoc_insertion_point(module_scope)

@@ -47,6 +47,30 @@ START_EARLIEST_LOCAL: Start.ValueType  # 3
 """at the oldest message in the cluster, even if an archive has older ones"""
 Global___Start: _TypeAlias = Start  # noqa: Y015
 
+class _Pause:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _PauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Pause.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    PAUSE_UNSPECIFIED: _Pause.ValueType  # 0
+    """nothing"""
+    PAUSE_KEY: _Pause.ValueType  # 1
+    """the messages with its key, or all that have none"""
+    PAUSE_QUEUE: _Pause.ValueType  # 2
+    """all messages of the work queue or group"""
+
+class Pause(_Pause, metaclass=_PauseEnumTypeWrapper):
+    """What waits with a released delivery."""
+
+PAUSE_UNSPECIFIED: Pause.ValueType  # 0
+"""nothing"""
+PAUSE_KEY: Pause.ValueType  # 1
+"""the messages with its key, or all that have none"""
+PAUSE_QUEUE: Pause.ValueType  # 2
+"""all messages of the work queue or group"""
+Global___Pause: _TypeAlias = Pause  # noqa: Y015
+
 class _JobState:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -259,6 +283,7 @@ class ConsumeRequest(_message.Message):
     TEMPORARY_FIELD_NUMBER: _builtins.int
     PROGRESS_FIELD_NUMBER: _builtins.int
     RESULTS_FIELD_NUMBER: _builtins.int
+    RELEASE_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     """first request: a topic or a work queue"""
     group: _builtins.str
@@ -299,6 +324,10 @@ class ConsumeRequest(_message.Message):
     def results(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
         """as `ack`, with a result for GetJob"""
 
+    @_builtins.property
+    def release(self) -> _containers.RepeatedCompositeFieldContainer[Global___Release]:
+        """not done, and no failure: deliver it again later"""
+
     def __init__(
         self,
         *,
@@ -315,14 +344,45 @@ class ConsumeRequest(_message.Message):
         temporary: _builtins.bool = ...,
         progress: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
         results: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
+        release: _abc.Iterable[Global___Release] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "group", b"group", "lists", b"lists", "max_unacked", b"max_unacked", "progress", b"progress", "reject", b"reject", "results", b"results", "retry", b"retry", "start", b"start", "stop", b"stop", "temporary", b"temporary", "topic", b"topic", "use_lease", b"use_lease"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "group", b"group", "lists", b"lists", "max_unacked", b"max_unacked", "progress", b"progress", "reject", b"reject", "release", b"release", "results", b"results", "retry", b"retry", "start", b"start", "stop", b"stop", "temporary", b"temporary", "topic", b"topic", "use_lease", b"use_lease"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ConsumeRequest: _TypeAlias = ConsumeRequest  # noqa: Y015
+
+@_typing.final
+class Release(_message.Message):
+    """Gives a delivery back without counting an attempt, as after a Retry-After."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACK_ID_FIELD_NUMBER: _builtins.int
+    DELAY_MS_FIELD_NUMBER: _builtins.int
+    PAUSE_FIELD_NUMBER: _builtins.int
+    ack_id: _builtins.str
+    """the delivery"""
+    delay_ms: _builtins.int
+    """how long it waits; at most a year"""
+    pause: Global___Pause.ValueType
+    """what else waits that long; deliveries that a client already has are not taken back"""
+    def __init__(
+        self,
+        *,
+        ack_id: _builtins.str = ...,
+        delay_ms: _builtins.int = ...,
+        pause: Global___Pause.ValueType = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_id", b"ack_id", "delay_ms", b"delay_ms", "pause", b"pause"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Release: _TypeAlias = Release  # noqa: Y015
 
 @_typing.final
 class ConsumeResponse(_message.Message):

@@ -594,6 +594,8 @@ class Forwarded(_message.Message):
     START_ANSWER_FIELD_NUMBER: _builtins.int
     WAITING_KEYS_QUERY_FIELD_NUMBER: _builtins.int
     WAITING_KEYS_ANSWER_FIELD_NUMBER: _builtins.int
+    PAUSE_REQUEST_FIELD_NUMBER: _builtins.int
+    PAUSE_ANSWER_FIELD_NUMBER: _builtins.int
     DELETION_REPORT_FIELD_NUMBER: _builtins.int
     DELETION_REPORT_ANSWER_FIELD_NUMBER: _builtins.int
     KEY_QUERY_FIELD_NUMBER: _builtins.int
@@ -659,6 +661,10 @@ class Forwarded(_message.Message):
     """internal.WaitingKeysQuery, for the partition's leader"""
     waiting_keys_answer: _builtins.bytes
     """internal.WaitingKeysAnswer"""
+    pause_request: _builtins.bytes
+    """internal.PauseRequest, for the partition's leader"""
+    pause_answer: _builtins.bytes
+    """client WorkResponse, once the pauses are committed"""
     deletion_report: _builtins.bytes
     """internal.DeletionReport, for a coordinator"""
     deletion_report_answer: _builtins.bytes
@@ -749,6 +755,8 @@ class Forwarded(_message.Message):
         start_answer: _builtins.bytes = ...,
         waiting_keys_query: _builtins.bytes = ...,
         waiting_keys_answer: _builtins.bytes = ...,
+        pause_request: _builtins.bytes = ...,
+        pause_answer: _builtins.bytes = ...,
         deletion_report: _builtins.bytes = ...,
         deletion_report_answer: _builtins.bytes = ...,
         key_query: _builtins.bytes = ...,
@@ -764,9 +772,9 @@ class Forwarded(_message.Message):
         lag_report: Global___LagReport | None = ...,
         lag_confirmed: Global___LagReport | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "archive_query", b"archive_query", "archive_report", b"archive_report", "deletion", b"deletion", "deletion_report", b"deletion_report", "deletion_report_answer", b"deletion_report_answer", "deletions", b"deletions", "drain", b"drain", "drained", b"drained", "held_bytes", b"held_bytes", "is_member", b"is_member", "key_answer", b"key_answer", "key_query", b"key_query", "keys", b"keys", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leadership", b"leadership", "log_ends", b"log_ends", "log_ends_query", b"log_ends_query", "loss_answer", b"loss_answer", "loss_query", b"loss_query", "losses", b"losses", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "readers", b"readers", "readers_answer", b"readers_answer", "readers_query", b"readers_query", "redrive", b"redrive", "release_group", b"release_group", "release_group_answer", b"release_group_answer", "releases", b"releases", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "space", b"space", "space_query", b"space_query", "space_report", b"space_report", "start_answer", b"start_answer", "start_query", b"start_query", "starts", b"starts", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transfer", b"transfer", "transferred", b"transferred", "waiting_keys", b"waiting_keys", "waiting_keys_answer", b"waiting_keys_answer", "waiting_keys_query", b"waiting_keys_query"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "archive_query", b"archive_query", "archive_report", b"archive_report", "deletion", b"deletion", "deletion_report", b"deletion_report", "deletion_report_answer", b"deletion_report_answer", "deletions", b"deletions", "drain", b"drain", "drained", b"drained", "held_bytes", b"held_bytes", "is_member", b"is_member", "key_answer", b"key_answer", "key_query", b"key_query", "keys", b"keys", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leadership", b"leadership", "log_ends", b"log_ends", "log_ends_query", b"log_ends_query", "loss_answer", b"loss_answer", "loss_query", b"loss_query", "losses", b"losses", "member", b"member", "membership", b"membership", "pause_answer", b"pause_answer", "pause_request", b"pause_request", "pauses", b"pauses", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "readers", b"readers", "readers_answer", b"readers_answer", "readers_query", b"readers_query", "redrive", b"redrive", "release_group", b"release_group", "release_group_answer", b"release_group_answer", "releases", b"releases", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "space", b"space", "space_query", b"space_query", "space_report", b"space_report", "start_answer", b"start_answer", "start_query", b"start_query", "starts", b"starts", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transfer", b"transfer", "transferred", b"transferred", "waiting_keys", b"waiting_keys", "waiting_keys_answer", b"waiting_keys_answer", "waiting_keys_query", b"waiting_keys_query"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "archive_query", b"archive_query", "archive_report", b"archive_report", "command", b"command", "correlation_id", b"correlation_id", "deletion", b"deletion", "deletion_report", b"deletion_report", "deletion_report_answer", b"deletion_report_answer", "deletions", b"deletions", "drain", b"drain", "drained", b"drained", "held_bytes", b"held_bytes", "is_member", b"is_member", "key_answer", b"key_answer", "key_query", b"key_query", "keys", b"keys", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leader_of", b"leader_of", "leader_term", b"leader_term", "leadership", b"leadership", "log_ends", b"log_ends", "log_ends_query", b"log_ends_query", "loss_answer", b"loss_answer", "loss_query", b"loss_query", "losses", b"losses", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "readers", b"readers", "readers_answer", b"readers_answer", "readers_query", b"readers_query", "redrive", b"redrive", "release_group", b"release_group", "release_group_answer", b"release_group_answer", "releases", b"releases", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "space", b"space", "space_query", b"space_query", "space_report", b"space_report", "spilled_bytes", b"spilled_bytes", "start_answer", b"start_answer", "start_query", b"start_query", "starts", b"starts", "stored_bytes", b"stored_bytes", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transaction", b"transaction", "transfer", b"transfer", "transferred", b"transferred", "waiting_keys", b"waiting_keys", "waiting_keys_answer", b"waiting_keys_answer", "waiting_keys_query", b"waiting_keys_query"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "archive_query", b"archive_query", "archive_report", b"archive_report", "command", b"command", "correlation_id", b"correlation_id", "deletion", b"deletion", "deletion_report", b"deletion_report", "deletion_report_answer", b"deletion_report_answer", "deletions", b"deletions", "drain", b"drain", "drained", b"drained", "held_bytes", b"held_bytes", "is_member", b"is_member", "key_answer", b"key_answer", "key_query", b"key_query", "keys", b"keys", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leader_of", b"leader_of", "leader_term", b"leader_term", "leadership", b"leadership", "log_ends", b"log_ends", "log_ends_query", b"log_ends_query", "loss_answer", b"loss_answer", "loss_query", b"loss_query", "losses", b"losses", "member", b"member", "membership", b"membership", "pause_answer", b"pause_answer", "pause_request", b"pause_request", "pauses", b"pauses", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "readers", b"readers", "readers_answer", b"readers_answer", "readers_query", b"readers_query", "redrive", b"redrive", "release_group", b"release_group", "release_group_answer", b"release_group_answer", "releases", b"releases", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "space", b"space", "space_query", b"space_query", "space_report", b"space_report", "spilled_bytes", b"spilled_bytes", "start_answer", b"start_answer", "start_query", b"start_query", "starts", b"starts", "stored_bytes", b"stored_bytes", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transaction", b"transaction", "transfer", b"transfer", "transferred", b"transferred", "waiting_keys", b"waiting_keys", "waiting_keys_answer", b"waiting_keys_answer", "waiting_keys_query", b"waiting_keys_query"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_archive: _TypeAlias = _typing.Literal["archive_query", "archive_report"]  # noqa: Y015
     _WhichOneofArgType_archive: _TypeAlias = _typing.Literal["archive", b"archive"]  # noqa: Y015
@@ -784,6 +792,8 @@ class Forwarded(_message.Message):
     _WhichOneofArgType_losses: _TypeAlias = _typing.Literal["losses", b"losses"]  # noqa: Y015
     _WhichOneofReturnType_membership: _TypeAlias = _typing.Literal["is_member", "member"]  # noqa: Y015
     _WhichOneofArgType_membership: _TypeAlias = _typing.Literal["membership", b"membership"]  # noqa: Y015
+    _WhichOneofReturnType_pauses: _TypeAlias = _typing.Literal["pause_request", "pause_answer"]  # noqa: Y015
+    _WhichOneofArgType_pauses: _TypeAlias = _typing.Literal["pauses", b"pauses"]  # noqa: Y015
     _WhichOneofReturnType_positions: _TypeAlias = _typing.Literal["position_query", "position"]  # noqa: Y015
     _WhichOneofArgType_positions: _TypeAlias = _typing.Literal["positions", b"positions"]  # noqa: Y015
     _WhichOneofReturnType_readers: _TypeAlias = _typing.Literal["readers_query", "readers_answer", "log_ends_query", "log_ends"]  # noqa: Y015
@@ -816,6 +826,8 @@ class Forwarded(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType_losses) -> _WhichOneofReturnType_losses | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_membership) -> _WhichOneofReturnType_membership | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_pauses) -> _WhichOneofReturnType_pauses | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_positions) -> _WhichOneofReturnType_positions | None: ...
     @_typing.overload

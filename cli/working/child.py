@@ -280,6 +280,7 @@ class _Jobs[W: Work]:
         if (session := self._sessions.get(key := (given.queue, given.partition))) is None:
             session = self._sessions[key] = _Session(self._parent, given, self._handler)
             session.tracer = self._tracer
+        session.may_pause = given.may_pause
         job = _ChildJob(session, pb.Record.FromString(given.record), given.attempt, given.redelivered, given.token)
         job._position = position
         job.progress = given.progress

@@ -39,6 +39,7 @@ class Delivery(NamedTuple):
     redelivered: bool
     token: tuple[int, int]
     remembers: bool
+    may_pause: bool
     progress: bytes | None
 
 

@@ -126,7 +126,7 @@ class ProcessPool:
     def _next_suspect(self) -> Job | None:
         while self._suspects and not self._worker._stopped:  # closing the worker releases the rest
             job = self._suspects.popleft()
-            if job._reason_to_stop is None and not job._settled:
+            if job._reason_to_stop is None and not (job._settled or self._worker._jobs.is_paused(job)):
                 return job
             job._release_unless_settled()
         return None

@@ -236,6 +236,7 @@ def _delivery_of(job: Job) -> Delivery:
         redelivered=job.redelivered,
         token=job.token,
         remembers=job._session.remembers,
+        may_pause=job._session.may_pause,
         progress=job.progress,
     )
 

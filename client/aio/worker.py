@@ -119,7 +119,8 @@ class Worker[V = Any, K = Any]:
             stream.session.lease_ms = self._lease_ms
             stream.session.fills = self._fills
             stream.session.send_reply = self._replier.submit
-            stream.session.on_cancelled = self._jobs.release_cancelled
+            stream.session.on_recalled = self._jobs.release_recalled
+            stream.session.on_pause = self._jobs.own_pauses.add
             stream.session.call_later = partial(_call_later, asyncio.get_running_loop())
             stream.session.cooperative, stream.session.stopped = True, self._stopped
             if self._growth is not None:

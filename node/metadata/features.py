@@ -53,6 +53,8 @@ class FeatureLevel(IntEnum):
     """A queue with `remember` stores the ids, outcomes and progress of its jobs, and which ones are cancelled."""
     FAIR_QUEUES = 15
     """A queue may have `fair_by_key` and `max_running_per_key`. Its open messages then store their key's hash."""
+    PAUSES = 15
+    """A queue stores the pauses that workers ask for, and its partitions' leaders pass them on."""
 
 
 NEWEST: Final = max(FeatureLevel)

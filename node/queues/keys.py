@@ -2,18 +2,12 @@
 
 from collections import OrderedDict
 from collections.abc import Iterator
-from hashlib import blake2b
 from typing import Final
 
 from quorumlog.node.queues.replicated.message import QueueMessage
 
 COVERED_KEYS_MAX: Final = 1 << 16
 """The most covered keys remembered for a partition. A key that is not remembered runs once more."""
-
-
-def hash_of_key(key: bytes) -> int:
-    """The 64 bits that stand for a key. They are never 0."""
-    return int.from_bytes(blake2b(key, digest_size=8).digest()) | 1
 
 
 class KeyOrder:

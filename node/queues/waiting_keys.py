@@ -4,8 +4,8 @@ from collections import OrderedDict
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
+from quorumlog.common.queues.key_hashes import hash_of_key
 from quorumlog.node.metadata.key_placement import PARTITIONERS, KeyHash, fits
-from quorumlog.node.queues.keys import hash_of_key
 
 
 class KeyStretch(NamedTuple):

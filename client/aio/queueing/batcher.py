@@ -120,6 +120,9 @@ class Batcher:
         if job.lost or job._settled:
             job._release_unless_settled()
             return False
+        if self._worker._jobs.is_paused(job):
+            job._session.release_unseen(job)
+            return False
         return self._admit is None or self._admit(job)
 
     def _drop(self, job: Job) -> None:

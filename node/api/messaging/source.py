@@ -14,8 +14,11 @@ from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.cluster.current_metadata import no_leader
 from quorumlog.node.metadata import share_groups as shares
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.queues import no_queue
+from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.metadata.topics import Topic
+from quorumlog.node.queues.leases import DELAY_MS_MAX
 from quorumlog.node.queues.limits import allows_working_ahead
 from quorumlog.node.util.tasks import Callback, Refused, check
 from quorumlog.proto import client_pb2 as pb
@@ -31,6 +34,11 @@ GROWN_UNACKED_MAX: Final = 512
 _FIRST_ONLY: Final = ("topic", "group", "max_unacked", "start", "lists", "use_lease", "temporary")
 """The fields that only a stream's first request may set."""
 _RESETS: Final = {mp.START_LATEST: "latest", mp.START_EARLIEST_LOCAL: EARLIEST_LOCAL}
+_PAUSES: Final = {
+    mp.PAUSE_UNSPECIFIED: pb.Settlement.PAUSE_NONE,
+    mp.PAUSE_KEY: pb.Settlement.PAUSE_KEY,
+    mp.PAUSE_QUEUE: pb.Settlement.PAUSE_QUEUE,
+}
 
 
 def invalid(message: str, hint: str) -> Refused:
@@ -56,7 +64,7 @@ def check_first(first: mp.ConsumeRequest) -> None:
         raise invalid("a worker cannot skip the messages of its queue", "leave start out, or name a topic and a group")
     if first.temporary and not first.group:
         raise invalid("only a group can be temporary", "leave temporary out, or name a topic and a group")
-    if first.ack or first.retry or first.reject or first.progress or first.results:
+    if first.ack or first.retry or first.release or first.reject or first.progress or first.results:
         raise invalid("the first request settles a message", "an ack_id is valid only on the stream that delivered it")
 
 
@@ -71,6 +79,21 @@ def check_later(request: mp.ConsumeRequest, first: mp.ConsumeRequest) -> None:
     for field, value in request.ListFields():
         if field.name in _FIRST_ONLY and value != getattr(first, field.name):
             raise invalid(f"only the first request may set {field.name}", "open another stream")
+
+
+def check_release(release: mp.Release, catalogue: CatalogueState) -> None:
+    """Raise Refused if a release is malformed, or the cluster is too old for its pause."""
+    if release.pause not in _PAUSES:
+        raise invalid(f"pause {release.pause} is not known", "use PAUSE_KEY or PAUSE_QUEUE")
+    if release.delay_ms > DELAY_MS_MAX:
+        raise invalid(f"a delay of {release.delay_ms} ms is too long", "use at most a year")
+    if release.pause:
+        check(catalogue.require(FeatureLevel.PAUSES, "a release with a pause"))  # until 0.10
+
+
+def postponement_of(release: mp.Release) -> pb.Settlement:
+    """The delay and pause of a checked release."""
+    return pb.Settlement(delay_ms=release.delay_ms, pause=_PAUSES[release.pause])
 
 
 def check_job_data(request: mp.ConsumeRequest, queue: pb.Queue) -> None:

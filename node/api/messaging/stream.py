@@ -1,14 +1,14 @@
 """The server's side of one `Consume` stream, apart from gRPC.
 
 The first request names a queue, or a topic and a group. The stream then subscribes to each partition of the queue, and
-delivers up to a window of unsettled messages. Later requests *settle* them: ack, retry or reject.
+delivers up to a window of unsettled messages. Later requests *settle* them: ack, retry, release or reject.
 
 Deferred work inherits the *owner* of the code that starts it, which at first is the request with its permissions. Work
 that must outlast the request is started with `containment.run(owner, ...)`, which gives it another owner. The
 `reservation` of the context counts the stream's memory, and is also the owner that lasts as long as the stream.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Final
 
@@ -396,6 +396,8 @@ class ConsumeStream:
         self._settle(numbers_of(self._tag, request.ack[:]), pb.Settlement.ACK)
         if request.retry:
             self._settle(numbers_of(self._tag, request.retry[:]), pb.Settlement.NACK)
+        if request.release:
+            self._release(request.release)
         if request.reject:
             self._reject(numbers_of(self._tag, request.reject[:]))
         self._drain_if_stopping()
@@ -419,6 +421,16 @@ class ConsumeStream:
         held_before = len(window.unsettled)
         window.settle_all(numbers, action)
         self._context.reservation.release(UNSETTLED_BYTES * (held_before - len(window.unsettled)))
+
+    def _release(self, releases: Iterable[mp.Release]) -> None:
+        """Raises Refused."""
+        window = self._window
+        for release in releases:
+            source.check_release(release, self._broker.catalogue)
+            for number in numbers_of(self._tag, [release.ack_id]):
+                if number in window.unsettled:
+                    window.postpone(number, source.postponement_of(release))
+                    self._context.reservation.release(UNSETTLED_BYTES)
 
     def _reject(self, numbers: list[int]) -> None:
         """Reject these deliveries. If the queue has nowhere to put them, they wait until it gets such a place."""

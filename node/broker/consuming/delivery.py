@@ -29,6 +29,8 @@ class QueueDelivery:
     """Once it is postponed: when it may be delivered again, in milliseconds since 1970."""
     progress: bytes | None = None
     """What an earlier attempt has saved. None again once the client has got it."""
+    postponement: pb.Settlement | None = None
+    """The delay and the pause, if the client has settled it with POSTPONE."""
 
     def lease(self) -> pb.Lease:
         """How a request names it."""

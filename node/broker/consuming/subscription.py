@@ -84,8 +84,9 @@ class Subscription:
     - `_last_give_back <= _last_return <= _settlement_count`.
 
     Args:
-        notify: called when the inbox or the queue's number of partitions has grown, jobs were cancelled, or the
-            subscription has failed or ended. It must not call back.
+        notify: called when the inbox or the queue's number of partitions has grown, jobs were cancelled, a
+            `Consume` stream's returns are committed, or the subscription has failed or ended.
+            It must not call back.
         is_consume_stream: the client is a `Consume` stream, which names its suspects. A message that it retries waits
             for the queue's backoff, whereas AMQP and MQTT requeue it at once.
     """
@@ -409,6 +410,8 @@ class Subscription:
         for delivery, action in settlements:
             if action == ack and delivery.stream_id == self._link.request_id and not has_progress:
                 acks.append(delivery.offset)  # on the link that delivered the message, its offset is enough
+            elif delivery.postponement is not None:
+                work.settlements.add(lease=delivery.lease(), action=action).MergeFrom(delivery.postponement)
             elif action == pb.Settlement.NACK and self._is_consume_stream and not delivery.abandoned:
                 work.settlements.add(lease=delivery.lease(), action=action)  # no `delay_ms`, so the backoff applies
             else:
@@ -482,14 +485,20 @@ class Subscription:
             self._on_deliveries(work.deliveries)
         if work.cancelled and self._is_consume_stream:
             self._on_cancelled_jobs(set(work.cancelled))
+        if (work.paused_queue or work.paused_keys) and self.inbox and not self._getting:
+            self.give_back()
+            self._notify(self)
         if response.got:
             self._getting = False
             self.messages_left = response.messages
+        was_returning = self.is_returning
         while self._uncommitted_requests and self._uncommitted_requests[0].sequence <= work.committed:
             sent = self._uncommitted_requests.popleft()
             self._committed_sequence = sent.sequence
             self._committed_count += len(sent.settlements)
             self.job_data.on_committed(sent.sequence)
+        if was_returning and self._is_consume_stream and not self.is_returning:
+            self._notify(self)
         if 0 < self._full_sequence <= self._committed_sequence:
             self._full_sequence = 0
             self._send_soon()

@@ -129,6 +129,8 @@ class Window:
         """The number of an unsettled delivery that may have crashed earlier clients, or 0. It must run alone, so
         nothing is taken meanwhile.
         """
+        self._pausing: set[Subscription] = set()
+        """The partitions that have yet to commit a pause of the client. Nothing is taken meanwhile."""
         self._review_scheduled = False
         """A timer will run `_review`."""
         self._taken_at = 0.0
@@ -142,10 +144,13 @@ class Window:
         self._wake()
 
     def on_change(self, partition: Subscription) -> None:
-        """A partition may have delivered, or heard of cancelled jobs."""
+        """A partition may have delivered, heard of cancelled jobs, or committed a pause."""
         if cancelled := partition.cancelled_jobs:
             self.cancelled_numbers.update(one.number for one in self.unsettled.values() if one.delivery in cancelled)
             cancelled.clear()
+            self._wake()
+        if partition in self._pausing and not partition.is_returning:
+            self._pausing.remove(partition)
             self._wake()
         if partition.inbox and partition not in self._ready:
             self._ready[partition] = self._locator.clock.now()
@@ -218,7 +223,7 @@ class Window:
     @property
     def _free_capacity(self) -> int:
         """How many more messages the client may get now."""
-        if self.is_draining or self._isolated_number:
+        if self.is_draining or self._isolated_number or self._pausing:
             return 0
         return self.size - len(self.unsettled) - len(self._settled)
 
@@ -304,6 +309,16 @@ class Window:
                 self._gather_timer.cancel()
             self._gather_timer = self._locator.later(seconds, self._pass_on)
             self._gather_until = until
+
+    def postpone(self, number: int, postponement: pb.Settlement) -> None:
+        """Release a delivery with a delay, unless it is settled. A pause goes to its partition at once."""
+        if (one := self.unsettled.get(number)) is None:
+            return
+        one.delivery.postponement = postponement
+        self.settle(number, pb.Settlement.POSTPONE)
+        if postponement.pause and not one.source.ended:
+            self._pausing.add(one.source)
+            self._pass_on()
 
     def _plan_size(self, count: int, seconds: float) -> None:
         """The client has settled so many messages at once, this long after it got the first."""

@@ -11,6 +11,7 @@ from functools import partial
 from math import inf
 from typing import Final, override
 
+from quorumlog.common.queues.key_hashes import hash_of_key
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.leader_rpc import LeaderRpc
@@ -19,7 +20,6 @@ from quorumlog.node.broker.core.service import Service
 from quorumlog.node.compaction.cleaner import STEP_RECORDS, end_of
 from quorumlog.node.metadata.key_placement import KeyHash, guarded_queues
 from quorumlog.node.metadata.topics import Topic
-from quorumlog.node.queues.keys import hash_of_key
 from quorumlog.node.queues.waiting_keys import KeyStretch, WaitingKeys, misfits_of, summarize
 from quorumlog.node.replica.records import plan_read
 from quorumlog.node.replica.replica import CommittedEntry, Replica

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, override
 
+from quorumlog.common.queues.key_hashes import hash_of_key
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.registry import KeyGate, KeyVerdict
@@ -23,7 +24,6 @@ from quorumlog.node.broker.queues.key_rounds import QUERY_KEYS, KeyRounds
 from quorumlog.node.containment import RequestOwner
 from quorumlog.node.metadata.key_placement import PARTITIONERS, KeyHash, fits, guarded_queues, placement_of
 from quorumlog.node.metadata.topics import Topic
-from quorumlog.node.queues.keys import hash_of_key
 from quorumlog.node.util.tasks import Callback, Refused
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error

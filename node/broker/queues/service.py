@@ -19,6 +19,7 @@ from quorumlog.node.broker.queues.cache import RecordCache
 from quorumlog.node.broker.queues.findings import queue_findings
 from quorumlog.node.broker.queues.letter_routes import LetterRoutes
 from quorumlog.node.broker.queues.log import ReplicaQueueLog
+from quorumlog.node.broker.queues.pause_calls import PauseCalls
 from quorumlog.node.config.budgets import budgets_of
 from quorumlog.node.groups.missed import RECENT_SECONDS
 from quorumlog.node.metadata.changes import CatalogueChange
@@ -97,6 +98,7 @@ class QueuesHandler(Service):
         self._lost_at: dict[tuple[int, int], float] = {}  # by queue id and partition
         self.memory = context.relay.memory
         self._cache = RecordCache()
+        self._pause_calls = PauseCalls(context, self.find)
         self._led: dict[int, _LedPartition] = {}
         self._watches: defaultdict[int, QueueWatch] = defaultdict(partial(QueueWatch, self._clock, self._timers))
         """By queue id."""
@@ -112,12 +114,12 @@ class QueuesHandler(Service):
 
     @override
     def on_metadata(self, change: CatalogueChange) -> None:
-        """Note created, altered and deleted queues, and topics that may have become compacted."""
+        """Note created, altered and deleted queues, and topics that may have become compacted or got partitions."""
         if change.topic is not None and change.removed:
             del self.usage.delivered[change.topic.name]
             self._rejecting.pop(change.topic.topic_id, None)
         self._changed.update(self._serving if change.installed else self._ahead)
-        if change.topic is not None and not change.removed and is_compacted(change.topic.configs):
+        if change.topic is not None and not change.removed:
             self._changed.update(partition.group_id for partition in change.topic.partitions)
         for queue in change.queues:
             if queue.queue_id in self._watches and not self._catalogue.has_queue(queue):
@@ -279,6 +281,7 @@ class QueuesHandler(Service):
                 first_serial=led.granted.get(queue_id, 0) + 1,
                 amqp=queue.name in self._catalogue.amqp.replicated,
                 matches=matches,
+                others=self._pause_calls.partitions_of(queue),
             )
             if matches is None:
                 led.scanning_alone[queue_id] = led.dispatchers[queue_id]

@@ -3,11 +3,10 @@
 from collections import defaultdict
 from typing import Final
 
+from quorumlog.common.queues.key_hashes import NO_KEY, hash_of_key
 from quorumlog.node.queues.backlog import Backlogs
 from quorumlog.node.queues.fair.lane import LANE_BYTES, OFFSET_BYTES, Lane
 from quorumlog.node.queues.fair.lanes import Lanes
-from quorumlog.node.queues.fair.running import NO_KEY
-from quorumlog.node.queues.keys import hash_of_key
 from quorumlog.node.queues.log import QueueLog, Row
 
 RUN_MIN: Final = 64

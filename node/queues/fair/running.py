@@ -1,14 +1,12 @@
 """How many jobs each key of a fair queue has running, and whether it may start another."""
 
-from collections import Counter
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Container, Iterable
 
-from quorumlog.node.queues.replicated.message import Pause, QueueMessage, Status
+from quorumlog.common.queues.key_hashes import NO_KEY
+from quorumlog.node.queues.pauses.current import Pauses
+from quorumlog.node.queues.replicated.message import QueueMessage, Status
 from quorumlog.node.queues.throttle import UNLIMITED
-
-NO_KEY: Final = 0
-"""Stands for the key hash of the messages without a key. They share one turn, and have no limit."""
+from quorumlog.proto import client_pb2 as pb
 
 
 def key_of(message: QueueMessage) -> int:
@@ -26,30 +24,29 @@ class RunningKeys:
         """The keys whose count, or whose answer from `allows`, may have changed. `Turns` empties it."""
         self._limit = UNLIMITED
         """The queue's `max_running_per_key`."""
-        self._pauses = Counter[int]()
-        """By key: how many of its delayed messages pause it. None is zero."""
+        self._paused: Container[int] = ()
+        """The keys that workers have paused."""
 
-    def set_limit(self, limit: int) -> None:
-        """Leases beyond a lowered limit go on."""
-        self._limit = limit
+    def configure(self, policy: pb.QueuePolicy, pauses: Pauses) -> None:
+        """Follow the queue's limit and pauses. Leases beyond a lowered limit go on."""
+        self._limit = policy.max_running_per_key or UNLIMITED
+        self._paused = pauses.by_key
+        pauses.on_changed = self._on_pause_changed
         self.changed.update(self.counts)
+
+    def _on_pause_changed(self, key: int) -> None:
+        self.changed.add(key)
 
     def allows(self, key: int) -> bool:
         """Whether a key may have another lease."""
-        return (key == NO_KEY or self.counts.get(key, 0) < self._limit) and key not in self._pauses
+        return (key == NO_KEY or self.counts.get(key, 0) < self._limit) and key not in self._paused
 
     def on_moved(self, key: int, message: QueueMessage, source: Status, target: Status) -> None:
         """An open message of this key changes its status."""
         if source is Status.LEASED:
             self.on_ended((message,))
-        elif source is Status.DELAYED and message.pause is Pause.KEY:
-            self._pauses[key] -= 1
-            if not self._pauses[key]:
-                del self._pauses[key]
         if target is Status.LEASED:
             self.counts[key] = self.counts.get(key, 0) + 1
-        elif target is Status.DELAYED and message.pause is Pause.KEY:
-            self._pauses[key] += 1
         self.changed.add(key)
 
     def on_ended(self, leased: Iterable[QueueMessage]) -> None:

@@ -6,6 +6,7 @@ may be served. The chosen message is usually not at the cursor, so `Opener` open
 
 from collections.abc import Callable, Iterable
 
+from quorumlog.common.queues.key_hashes import NO_KEY
 from quorumlog.node.queues.backlog import Backlogs
 from quorumlog.node.queues.capacity import FULL_RETRY_SECONDS, NodeUsage
 from quorumlog.node.queues.fair.busiest import BusiestKeys, KeyLoad, largest, loads_of
@@ -13,7 +14,7 @@ from quorumlog.node.queues.fair.lanes import Lanes
 from quorumlog.node.queues.fair.listing import Listing
 from quorumlog.node.queues.fair.opener import Opener
 from quorumlog.node.queues.fair.reader import LaneReader
-from quorumlog.node.queues.fair.running import NO_KEY, RunningKeys, key_of
+from quorumlog.node.queues.fair.running import RunningKeys, key_of
 from quorumlog.node.queues.fair.unknown_keys import UnknownKeys
 from quorumlog.node.queues.log import QueueLog, Row
 from quorumlog.node.queues.priorities.backlog import PriorityBacklog

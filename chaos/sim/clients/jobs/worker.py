@@ -33,7 +33,7 @@ class JobWorker(StreamWorker):
         """The offsets that the node has reported as lost, and not delivered since. That report may be on its way."""
         super().__init__(world, queue, rng)
         self._session.cooperative = True
-        self._session.on_cancelled = self._release_unwanted
+        self._session.on_recalled = self._release_unwanted
 
     @property
     def next_ids(self) -> list[bytes]:
