@@ -81,5 +81,5 @@ def error_json(error: QuorumlogError) -> dict[str, object]:
     if isinstance(error, errors.TopicExists | errors.QueueExists):
         fields["hint"] = "choose another name"  # the usual hint names options that only Python and the CLI have
     if isinstance(error, NotConfirmed):
-        return {"error": fields | for_forms(error.shown, error.shown["confirm"])}
+        return {"error": fields | for_forms(error.shown)}
     return {"error": {**fields, **({"current": error.current} if isinstance(error, StaleEdit) else {})}}

@@ -127,7 +127,7 @@ API: Final = (
     Endpoint("DELETE", "/api/connections/{connection}", connections.close, "reason"),
     Endpoint("GET", "/api/consumers", connections.consumers, f"queue vhost {_LIST}"),
     Endpoint("GET", "/api/mqtt/sessions", mqtt.sessions, f"{_SESSIONS} {_PAGED}"),
-    Endpoint("POST", "/api/mqtt/sessions/end", mqtt.end_sessions, f"{_SESSIONS} {_GUARD} selection"),
+    Endpoint("POST", "/api/mqtt/sessions/end", mqtt.end_sessions, f"{_SESSIONS} {_GUARD} selection first"),
     Endpoint("GET", "/api/mqtt/retained", mqtt.retained, f"filter user {_PAGED}"),
     Endpoint("POST", "/api/mqtt/retained/clear", mqtt.clear_retained, "filter user dry_run selection"),
     Endpoint("GET", "/api/users", access.users, _LIST),

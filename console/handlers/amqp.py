@@ -14,7 +14,7 @@ from quorumlog.console.accounts import TIMEOUT, Account
 from quorumlog.console.arguments import Arguments, Json
 from quorumlog.console.errors import HttpError, invalid, not_found
 from quorumlog.console.handlers.messages import record_from
-from quorumlog.console.handlers.operating import guard_of, notice_json, preview_json, warnings_json
+from quorumlog.console.handlers.operating import deletion_json, guard_of, notice_json, preview_json, warnings_json
 from quorumlog.proto.amqp_headers import to_json
 from quorumlog.tools.operations import amqp as operations
 from quorumlog.tools.operations.messages import sending
@@ -114,7 +114,7 @@ async def delete_exchange(account: Account, arguments: Arguments) -> Json:
     result = await operations.delete_exchange(
         account.client, guard, arguments.text("vhost", "/"), arguments.text("name")
     )
-    return {"deleted": result.value and not guard.dry_run} | preview_json(guard, result)
+    return deletion_json(guard, result)
 
 
 async def declare_queue(account: Account, arguments: Arguments) -> Json:
@@ -174,7 +174,7 @@ async def delete_vhost(account: Account, arguments: Arguments) -> Json:
     """Delete a virtual host that has no queues."""
     guard = guard_of(arguments)
     result = await operations.delete_vhost(account.client, guard, arguments.text("name"))
-    return {"deleted": result.value and not guard.dry_run} | preview_json(guard, result)
+    return deletion_json(guard, result)
 
 
 async def publish(account: Account, arguments: Arguments) -> Json:

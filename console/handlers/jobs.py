@@ -2,7 +2,7 @@
 
 from quorumlog.console.accounts import Account
 from quorumlog.console.arguments import Arguments, Json
-from quorumlog.console.handlers.operating import guard_of, preview_json
+from quorumlog.console.handlers.operating import guard_of, preview_json, warnings_json
 from quorumlog.errors import InvalidRequest, NotAuthorized, Retriable
 from quorumlog.tools.notation.records import job_fields
 from quorumlog.tools.operations.jobs import UnknownJob, cancel_job, find_job
@@ -22,7 +22,7 @@ async def cancel(account: Account, arguments: Arguments, queue: str) -> Json:
     result = await cancel_job(account.client, guard, queue, job_id)
     if result.failure is not None:
         raise result.failure
-    return job_fields(queue, job_id, result.value) | preview_json(guard, result)
+    return job_fields(queue, job_id, result.value) | preview_json(guard, result) | warnings_json(result)
 
 
 async def tab(account: Account, arguments: Arguments, queue: str) -> Json:

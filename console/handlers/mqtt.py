@@ -111,7 +111,12 @@ async def end_sessions(account: Account, arguments: Arguments) -> Json:
         raise invalid("no session was selected", "give a condition, such as user or offline_for")
     guard = guard_of(arguments)
     result = await operations.end_sessions(
-        account.client, guard, conditions, listed=True, selection=_selection(arguments)
+        account.client,
+        guard,
+        conditions,
+        listed=True,
+        selection=_selection(arguments),
+        first=arguments.number("first", 1),
     )
     return _matches_json(guard, result, "ended", "session", _session_row)
 

@@ -19,7 +19,14 @@ def preview_json(guard: Guard, result: Result[Any]) -> Json:
     """Return the keys that a dry run adds; none for a real run."""
     if not guard.dry_run:
         return {}
-    return {"dry_run": True} | (for_forms(result.preview.to_json(), result.preview.code) if result.preview else {})
+    return {"dry_run": True} | (for_forms(result.preview.offer(guard.confirm)) if result.preview else {})
+
+
+def deletion_json(guard: Guard, result: Result[bool]) -> Json:
+    """For an operation whose value says whether it existed. A page asks no question about what is not `found`."""
+    if not guard.dry_run:
+        return {"deleted": result.value}
+    return {"deleted": False, "found": result.value} | preview_json(guard, result)
 
 
 def with_losses(plan: Json, previewed: Json) -> Json:

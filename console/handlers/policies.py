@@ -12,7 +12,7 @@ from quorumlog.console.arguments import OFFSET_MAX, Arguments, Json, whole_numbe
 from quorumlog.console.errors import invalid, not_found
 from quorumlog.console.handlers.amqp import plain
 from quorumlog.console.handlers.editing import Edit
-from quorumlog.console.handlers.operating import guard_of, preview_json, warnings_json, with_losses
+from quorumlog.console.handlers.operating import deletion_json, guard_of, preview_json, warnings_json, with_losses
 from quorumlog.node.util.patterns import matcher
 from quorumlog.tools.operations import amqp as operations
 from quorumlog.tools.operations.action import Result
@@ -128,4 +128,4 @@ async def delete(account: Account, arguments: Arguments) -> Json:
     """Delete a policy."""
     guard = guard_of(arguments)
     result = await operations.delete_policy(account.client, guard, arguments.text("vhost", "/"), arguments.text("name"))
-    return {"deleted": result.value and not guard.dry_run} | preview_json(guard, result)
+    return deletion_json(guard, result)

@@ -36,6 +36,6 @@ export async function api(method, url, body) {
   }
   if (response.ok) return result;
   if (response.status === 401 && url !== "/api/session") location.reload();
-  const { message, hint, current, effects, changes, confirmed, room } = result.error;
-  throw Object.assign(new Error([message, hint].filter(Boolean).join("\n")), { current, effects, changes, confirmed, room });
+  const { message, hint, current, effects, changes, confirmed } = result.error;
+  throw Object.assign(new Error([message, hint].filter(Boolean).join("\n")), { current, effects, changes, confirmed });
 }

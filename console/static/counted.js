@@ -84,10 +84,10 @@ export async function changeCounted(url, fields, texts) {
 }
 
 /** Acts on the `selection` of a preview. Returns the result, or nothing if none of them is as it was shown. */
-export async function changeListed(url, { selection, ...fields }, key) {
-  const size = fields.confirm ? selection.length : LISTED_PER_STEP; // a code is for all of them together
+export async function changeListed(url, { selection, confirm, ...fields }, key) {
   const requests = [];
-  for (let first = 0; first < selection.length; first += size) requests.push({ ...fields, selection: selection.slice(first, first + size) });
+  for (let first = 0; first < selection.length; first += LISTED_PER_STEP) requests.push({ ...fields, selection: selection.slice(first, first + LISTED_PER_STEP) });
+  if (confirm) requests[0] = { ...fields, selection, confirm, first: LISTED_PER_STEP }; // the code is for all of them together
   const { done } = await sendInSteps(url, requests, key, selection.length);
   if (!done) return;
   const left = selection.length - done;

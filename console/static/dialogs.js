@@ -18,6 +18,7 @@ export function ask(question, consequence, changes = []) {
   $("#consequence").replaceChildren(...visible(consequence).split(/(?<=\n)/).map((line) => element("span", "", line)));
   $("#preview").replaceChildren(...(changes.length ? [table(changes)] : []));
   $(".primary", dialog).hidden = false;
+  $(".primary", dialog).onclick = (event) => event.detail < 2; // a double click must not answer a repeated question
   dialog.returnValue = "";
   dialog.showModal();
   return new Promise((resolve) => (dialog.onclose = () => resolve(dialog.returnValue === "yes")));

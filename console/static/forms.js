@@ -128,7 +128,7 @@ async function send(form, submitter) {
   const fields = { ...fieldsOf(form, submitter), ...("searched" in form.dataset && searched()) };
   if (fields.expected && ![...form.elements].some(isChanged)) throw new Error("Nothing was changed.");
   if (counted) return changeCounted(url, { ...searched(), ...fields }, form.dataset);
-  const dryRun = () => api(method, url, { ...fields, dry_run: true });
+  const dryRun = (outgrown) => api(method, url, { ...fields, confirm: outgrown, dry_run: true });
   let plan = preview === undefined ? {} : await dryRun();
   for (let isRepeat = false; ; isRepeat = true) {
     if (plan.found === false) throw new Error(GONE);
@@ -142,12 +142,9 @@ async function send(form, submitter) {
       if (result) return result;
     } catch (error) {
       if (!error.confirmed) throw error;
-      if (error.room || preview === undefined) { // only the refusal's own code has room for more
-        plan = { ...plan, effects: error.effects, changes: error.changes ?? plan.changes, confirmed: { ...plan.confirmed, ...error.confirmed } };
-        continue;
-      }
+      if (preview === undefined) plan = error;
     }
-    plan = await dryRun();
+    if (preview !== undefined) plan = await dryRun(request.confirm);
   }
 }
 

@@ -39,9 +39,13 @@ async def find_job(client: Client, guard: Guard, queue: str, job_id: str) -> Res
 
 async def cancel_job(client: Client, guard: Guard, queue: str, job_id: str) -> Result[JobStatus]:
     """Cancel a job, and return its status. The failure is JobEnded if that came too late. Raises UnknownJob."""
-    ask = client.jobs.get if guard.dry_run else client.jobs.cancel
-    if (status := await ask(queue, job_id, timeout=guard.timeout)) is None:
-        raise UnknownJob(queue, job_id)
+    status = (await find_job(client, guard, queue, job_id)).value
+    if status.state == "cancelled":
+        return Result(status, warnings=["the job was cancelled already, so nothing is changed"])
+    if not guard.dry_run:
+        if (after := await client.jobs.cancel(queue, job_id, timeout=guard.timeout)) is None:
+            raise UnknownJob(queue, job_id)
+        status = after
     if status.state in ("done", "dead"):
         return Result(status, failure=JobEnded(job_id, status))
     if status.state in ("running", "cancelling"):

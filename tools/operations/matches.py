@@ -1,7 +1,7 @@
 """Acts on all that match a search, or with a `selection` only on those that a dry run has shown."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Final
@@ -39,29 +39,31 @@ async def act_on_matches[T](
     act: Act[T],
     *,
     listed: bool,
-    selection: Collection[str] | None,
+    selection: Sequence[str] | None,
+    first: int | None = None,
     loss_of: Callable[[Iterable[T]], Loss] | None = None,
 ) -> Result[Matches[T]]:
     """With `listed`, a dry run shows the matches. With `selection`, a real run leaves all others alone.
 
-    `loss_of` counts the messages that go with some matches. A confirmation limits that count.
+    `loss_of` counts the messages that go with some matches. A confirmation bounds that count for the whole
+    selection, even if this call acts on only the `first` so many of it.
     """
     if guard.dry_run and listed:
         shown = await find(SHOWN_MAX)
         preview = None if loss_of is None else check_shown(guard, rows=[loss_of(shown.values())])
         return Result(Matches(await act(None) if len(shown) == SHOWN_MAX else len(shown), shown), preview)
-    if guard.confirm is not None and selection is None:
-        raise InvalidRequest("a confirmation needs the selection of its dry run", hint="send both, or neither")
+    if selection is None and (guard.confirm is not None or first is not None):
+        raise InvalidRequest("confirm and first need the selection of a dry run", hint="add it, or leave them out")
     if guard.dry_run or selection is None:
         return Result(Matches(await act(None), {}))
-    selected = set(selection)
-    # Newer matches may sort before those that were shown.
-    matches = [match for key, match in (await find(2 * SHOWN_MAX)).items() if key in selected]
+    found = await find(2 * SHOWN_MAX)  # newer matches may sort before those that were shown
     if loss_of is not None:
-        check_shown(guard, rows=[loss_of(matches)])
+        check_shown(guard, rows=[loss_of(found[key] for key in found.keys() & selection)])
+    selected = set(selection[:first])
+    matches = [match for key, match in found.items() if key in selected]
     done = 0
-    for first in range(0, len(matches), CONCURRENT_CALLS):
-        done += sum(await asyncio.gather(*map(act, matches[first : first + CONCURRENT_CALLS])))
+    for start in range(0, len(matches), CONCURRENT_CALLS):
+        done += sum(await asyncio.gather(*map(act, matches[start : start + CONCURRENT_CALLS])))
     left = len(selected) - done
     warnings = [f"Changed or gone since the preview, and left alone: {left:,}"] if left else []
     return Result(Matches(done, {}), warnings=warnings)

@@ -1,6 +1,6 @@
-"""MQTT sessions and retained messages. For `listed` and `selection`, see `act_on_matches`."""
+"""MQTT sessions and retained messages. For `listed`, `selection` and `first`, see `act_on_matches`."""
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from quorumlog.aio.client import Client
@@ -18,7 +18,8 @@ async def end_sessions(
     *,
     everything: bool = False,
     listed: bool = False,
-    selection: Collection[str] | None = None,
+    selection: Sequence[str] | None = None,
+    first: int | None = None,
 ) -> Result[Matches[MqttSession]]:
     """End the sessions that meet the `conditions` of `client.mqtt.sessions`. `everything` permits giving none."""
 
@@ -34,7 +35,7 @@ async def end_sessions(
             **narrowed, everything=everything, dry_run=guard.dry_run, timeout=guard.timeout
         )
 
-    return await act_on_matches(guard, find, end, listed=listed, selection=selection, loss_of=_backlog_of)
+    return await act_on_matches(guard, find, end, listed=listed, selection=selection, first=first, loss_of=_backlog_of)
 
 
 def _backlog_of(sessions: Iterable[MqttSession]) -> Loss:
@@ -49,7 +50,7 @@ async def clear_retained(
     user: str | None,
     *,
     listed: bool = False,
-    selection: Collection[str] | None = None,
+    selection: Sequence[str] | None = None,
 ) -> Result[Matches[RetainedInfo]]:
     """Clear the retained messages that match a filter, that a user has published, or both."""
 

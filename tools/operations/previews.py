@@ -48,7 +48,7 @@ class NotConfirmed(QuorumlogError):
     def __init__(self, message: str, hint: str, shown: dict[str, Any]) -> None:
         super().__init__(message, hint=hint, code="CONFIRMATION_REQUIRED")
         self.shown = shown
-        """As `Preview.to_json`, with the confirmation that is offered. `room` says by how much each count may grow."""
+        """As `Preview.offer`, always with a code in `confirm`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,25 +84,31 @@ class Preview:
         shown = {"losses": losses, "differences": self._differences(), "confirm": self.confirmation}
         return shown | ({"consequences": list(self.consequences)} if self.consequences else {})
 
+    def offer(self, earlier: str | None) -> dict[str, Any]:
+        """Like `to_json`, with the code for a question in `exactly`. It has `room` if the `earlier` one is outgrown."""
+        growth = None if earlier is None else self._growth(Confirmation.parse(earlier, "confirm={}"))
+        room = GROWTH_ALLOWED * (growth or 0)
+        code = self._code_with(room)
+        return self.to_json() | {"exactly": code} | ({"confirm": code, "room": room} if room else {})
+
     def require(self, given: str | None, option: str) -> None:
         """Raise NotConfirmed unless the call may be made. `option` shows how to confirm, with {} for the value."""
         confirmed = None if given is None else Confirmation.parse(given, option)
         if self._is_allowed(confirmed):
             return
-        room = 0
+        shown = self.offer(given)
+        shown["confirm"] = shown["exactly"]
         advice = "to destroy that"
         listed = self.losses
         if confirmed is None:
             reason = "this would destroy more than it names"
             advice = "to destroy that too"
             listed = self._unnamed()
-        elif growth := self._growth(confirmed):
+        elif room := shown.get("room"):
             reason = "this would now destroy more than was confirmed"
-            room = GROWTH_ALLOWED * growth
             advice = f"to destroy that, and up to {room:,} more in each count in case more arrive"
         else:
             reason = "the confirmation does not cover what this would destroy now"
-        shown = self.to_json() | {"confirm": self._code_with(room)} | ({"room": room} if room else {})
         texts = "; ".join(map(sentence, listed[:_SHOWN_IN_ERROR])) + and_more(len(listed) - _SHOWN_IN_ERROR)
         message = f"nothing was changed, because {reason}{texts and ': '}{texts}"
         hint = f"{advice}, add {option.format(shown['confirm'])}"
@@ -124,7 +130,8 @@ class Preview:
             return False
         if confirmed.digest is None:
             return all(row.kind in _MESSAGES for row in self._unnamed())
-        is_harmless = not self.losses and self.subject is None
+        changes_policy = any(row.owner == Loss.POLICY for row in self.rows)
+        is_harmless = not self.losses and self.subject is None and not changes_policy
         return is_harmless or self._growth(confirmed) == 0
 
     def _growth(self, confirmed: Confirmation) -> int | None:
@@ -158,7 +165,7 @@ class Preview:
     def _digest(self) -> str:
         """It includes the readers that lose nothing just now, so that it stays the same while they work.
 
-        It includes the changed settings only of those with a loss, since a policy may match queues that come and go.
+        It includes the changed settings only of policies and of those with a loss, since queues come and go.
         """
         at_stake = [row for row in self.rows if row.kind != Loss.CHANGE]
         owners = {
@@ -166,7 +173,9 @@ class Preview:
             for row in at_stake
         }
         names = {(_owner_kind(row), row.name) for row in at_stake}
-        changed = [one for one in self._differences() if (one["owner"], one["name"]) in names]
+        changed = [
+            one for one in self._differences() if one["owner"] == "policy" or (one["owner"], one["name"]) in names
+        ]
         call = pb.PreviewLossRequest()
         call.CopyFrom(self.call)
         for field in ("delete_records", "reset_group"):
@@ -248,11 +257,11 @@ def change_rows(shown: dict[str, Any]) -> list[dict[str, str | None]]:
     ]
 
 
-def for_forms(shown: dict[str, Any], code: str) -> dict[str, Any]:
-    """Add to a preview's JSON the sentences that the console shows, and the fields that it sends if the user agrees."""
+def for_forms(shown: dict[str, Any]) -> dict[str, Any]:
+    """Add to a `Preview.offer` the console's sentences, and the fields that it sends if the user agrees."""
     effects = [f"Would {line}" for line in loss_lines(shown)]
     effects += shown.get("consequences", ())
     if "room" in shown:
         effects.append(f"In case more arrive, this also confirms up to {shown['room']:,} more in each count.")
     changes = {"changes": change_rows(shown)} if shown["differences"] else {}
-    return shown | changes | {"effects": effects, "confirmed": {"confirm": code}}
+    return shown | changes | {"effects": effects, "confirmed": {"confirm": shown["exactly"]}}

@@ -16,17 +16,17 @@ from quorumlog.proto import client_pb2 as pb
 from tests.node.queues.rig import Attached
 
 
-def select(queue, offsets):
+def select(queue, offsets, **options):
     """Begin a step. Returns the letters that wait for their target, and the replies."""
     letters, replies = [], []
-    request = pb.RedriveQueueRequest(single=True, selection={"offsets": offsets})
+    request = pb.RedriveQueueRequest(single=True, selection={"offsets": offsets, **options})
     SelectionStep(queue.dispatcher, request, letters.extend, replies.append).start()
     queue.run()
     return letters, replies
 
 
-def remove(queue, offsets):
-    letters, _ = select(queue, offsets)
+def remove(queue, offsets, **options):
+    letters, _ = select(queue, offsets, **options)
     for _, moved, _ in letters:
         moved(True)
     queue.run()
@@ -189,3 +189,12 @@ def test_many_failing_jobs_stay_within_their_memory_and_store_few_errors(monkeyp
         tracemalloc.stop()
     assert sum(bool(one.error) for one in peek(queue).states) == count
     assert sum(b"xxx" in row for row in queue.log.state.open.values()) == 20
+
+
+def test_a_selection_can_spare_what_has_begun_to_retry():
+    queue = Attached(lease_ms=10**9, max_attempts=0)
+    queue.send(b"0", b"1")
+    queue.receive(1)
+    queue.settle(b"0", "NACK", delay_ms=3_600_000)
+    assert remove(queue, [0, 1], spare_retrying=True) == [1]
+    assert remove(queue, [0, 1]) == [0]

@@ -9,6 +9,7 @@ from quorumlog.common.acls import Acl
 from quorumlog.errors import GroupNotEmpty, InvalidRequest
 from quorumlog.tools.notation.positions import Position
 from quorumlog.tools.operations.action import Guard
+from quorumlog.tools.operations.amqp import delete_policy
 from quorumlog.tools.operations.groups import delete_group, reset_group
 from quorumlog.tools.operations.previews import Loss, NotConfirmed, Preview
 from quorumlog.tools.operations.queue_messages import Choice, purge_queue
@@ -113,6 +114,9 @@ def test_each_action_refuses_after_a_change_and_then_takes_the_new_code():
         await check(client.schedules.put("s", "t", b"new", cron="@yearly"), delete_schedule, "s", "t")
         await scene.send()
         await check(replace_topic(), delete_topic, "t")
+
+        await client.amqp.set_policy("p", "^a", {"max-length": 5})
+        await check(client.amqp.set_policy("p", "^b", {"max-length": 5}), delete_policy, "/", "p")
 
         await client.users.create("ann", "a long password")
         await client.quotas.set("ann", requests=100)
