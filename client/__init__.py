@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from quorumlog.codecs import JSON, Codec
     from quorumlog.common.acls import Acl
     from quorumlog.core.queues.job import Job, Reject
+    from quorumlog.core.queues.key_counts import KeyCounts
     from quorumlog.core.queues.settings import QueueDescription, QueueInfo
     from quorumlog.core.queues.settle_future import SettleFuture
     from quorumlog.descriptions import (
@@ -136,6 +137,7 @@ _HOMES = {
     "codecs": ("JSON", "Codec"),
     "core.queues.job": ("Job", "Reject"),
     "core.queues.settle_future": ("SettleFuture",),
+    "core.queues.key_counts": ("KeyCounts",),
     "core.queues.settings": ("QueueDescription", "QueueInfo"),
     "descriptions": (
         "ClusterStatus",
@@ -298,6 +300,7 @@ __all__ = [
     "InvalidRequest",
     "Job",
     "JobStatus",
+    "KeyCounts",
     "LeaseLost",
     "Limit",
     "LimitExceeded",

@@ -6257,6 +6257,7 @@ class QueuePartition(_message.Message):
     QUEUE_ID_FIELD_NUMBER: _builtins.int
     TAGS_VERSION_FIELD_NUMBER: _builtins.int
     SPARE_RETRYING_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
     queue: _builtins.str
     partition: _builtins.int
     queue_id: _builtins.int
@@ -6265,6 +6266,8 @@ class QueuePartition(_message.Message):
     """NOT_YET_AVAILABLE until the partition uses these tags, or later ones"""
     spare_retrying: _builtins.bool
     """for PurgeQueue: the messages that wait for a retry stay"""
+    keys: _builtins.int
+    """for DescribeQueue: how many `keys` to list of each kind; at most 100"""
     def __init__(
         self,
         *,
@@ -6273,10 +6276,11 @@ class QueuePartition(_message.Message):
         queue_id: _builtins.int = ...,
         tags_version: _builtins.int = ...,
         spare_retrying: _builtins.bool = ...,
+        keys: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["partition", b"partition", "queue", b"queue", "queue_id", b"queue_id", "spare_retrying", b"spare_retrying", "tags_version", b"tags_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "partition", b"partition", "queue", b"queue", "queue_id", b"queue_id", "spare_retrying", b"spare_retrying", "tags_version", b"tags_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -7374,9 +7378,46 @@ class RedriveQueueResponse(_message.Message):
 Global___RedriveQueueResponse: _TypeAlias = RedriveQueueResponse  # noqa: Y015
 
 @_typing.final
-class QueueStats(_message.Message):
+class KeyStats(_message.Message):
     """One queue on one partition."""
 
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_HASH_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    WAITING_FIELD_NUMBER: _builtins.int
+    RUNNING_FIELD_NUMBER: _builtins.int
+    PAUSED_MS_FIELD_NUMBER: _builtins.int
+    key_hash: _builtins.int
+    """tells keys apart that begin alike"""
+    key: _builtins.bytes
+    """its first 200 bytes; not set for the jobs without a key"""
+    waiting: _builtins.int
+    """this and `running` only in a fair queue"""
+    running: _builtins.int
+    paused_ms: _builtins.int
+    """until its pause ends"""
+    def __init__(
+        self,
+        *,
+        key_hash: _builtins.int = ...,
+        key: _builtins.bytes | None = ...,
+        waiting: _builtins.int = ...,
+        running: _builtins.int = ...,
+        paused_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "key", b"key"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "key", b"key", "key_hash", b"key_hash", "paused_ms", b"paused_ms", "running", b"running", "waiting", b"waiting"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
+    _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__key) -> _WhichOneofReturnType__key | None: ...
+
+Global___KeyStats: _TypeAlias = KeyStats  # noqa: Y015
+
+@_typing.final
+class QueueStats(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
@@ -7412,6 +7453,11 @@ class QueueStats(_message.Message):
     PROBLEM_FIELD_NUMBER: _builtins.int
     LIMITED_BY_FIELD_NUMBER: _builtins.int
     DEMAND_FIELD_NUMBER: _builtins.int
+    PAUSED_MS_FIELD_NUMBER: _builtins.int
+    PAUSED_KEYS_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    HIDES_KEYS_FIELD_NUMBER: _builtins.int
+    IS_LISTING_FIELD_NUMBER: _builtins.int
     LEADER_EPOCH_FIELD_NUMBER: _builtins.int
     DEAD_LETTERS_FIELD_NUMBER: _builtins.int
     NEW_DEAD_FIELD_NUMBER: _builtins.int
@@ -7434,9 +7480,17 @@ class QueueStats(_message.Message):
     problem: _builtins.str
     """why messages do not move, if something blocks them"""
     limited_by: _builtins.str
-    """"paused"; or "rate" or "max_running" while that holds ready messages back"""
+    """"paused"; or the name of the limit that holds ready messages back"""
     demand: _builtins.int
     """leased, or ready and held back by no key, limit or pause"""
+    paused_ms: _builtins.int
+    """until a job's pause of the whole queue ends"""
+    paused_keys: _builtins.int
+    """how many keys are paused"""
+    hides_keys: _builtins.bool
+    """the caller may not read the queue, so `keys` is left out"""
+    is_listing: _builtins.bool
+    """the leader has yet to find the keys of some waiting jobs"""
     leader_epoch: _builtins.int
     """Only in StatusResponse:"""
     dead_letters: _builtins.str
@@ -7460,6 +7514,10 @@ class QueueStats(_message.Message):
     def totals(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """since creation: acked, retried, rejected, max_attempts, expired, overflow, purged, redriven"""
 
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyStats]:
+        """Only on request: the keys with the most waiting jobs, those with the most running ones, and paused ones."""
+
     def __init__(
         self,
         *,
@@ -7476,6 +7534,11 @@ class QueueStats(_message.Message):
         problem: _builtins.str = ...,
         limited_by: _builtins.str = ...,
         demand: _builtins.int = ...,
+        paused_ms: _builtins.int = ...,
+        paused_keys: _builtins.int = ...,
+        keys: _abc.Iterable[Global___KeyStats] | None = ...,
+        hides_keys: _builtins.bool = ...,
+        is_listing: _builtins.bool = ...,
         leader_epoch: _builtins.int = ...,
         dead_letters: _builtins.str = ...,
         new_dead: _builtins.int = ...,
@@ -7487,7 +7550,7 @@ class QueueStats(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dead_letters", b"dead_letters", "delayed", b"delayed", "demand", b"demand", "dying", b"dying", "error", b"error", "floor_offset", b"floor_offset", "group", b"group", "has_missed_recently", b"has_missed_recently", "leader_epoch", b"leader_epoch", "leased", b"leased", "limited_by", b"limited_by", "new_dead", b"new_dead", "oldest_age_ms", b"oldest_age_ms", "own_name", b"own_name", "problem", b"problem", "ready", b"ready", "source", b"source", "state_lost", b"state_lost", "topic", b"topic", "totals", b"totals", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dead_letters", b"dead_letters", "delayed", b"delayed", "demand", b"demand", "dying", b"dying", "error", b"error", "floor_offset", b"floor_offset", "group", b"group", "has_missed_recently", b"has_missed_recently", "hides_keys", b"hides_keys", "is_listing", b"is_listing", "keys", b"keys", "leader_epoch", b"leader_epoch", "leased", b"leased", "limited_by", b"limited_by", "new_dead", b"new_dead", "oldest_age_ms", b"oldest_age_ms", "own_name", b"own_name", "paused_keys", b"paused_keys", "paused_ms", b"paused_ms", "problem", b"problem", "ready", b"ready", "source", b"source", "state_lost", b"state_lost", "topic", b"topic", "totals", b"totals", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

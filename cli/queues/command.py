@@ -2,6 +2,7 @@
 
 import argparse
 from collections import Counter
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from operator import itemgetter
@@ -26,7 +27,7 @@ from quorumlog.cli.arguments import (
 from quorumlog.cli.errors import UsageError
 from quorumlog.cli.losses import add_guard, report_losses
 from quorumlog.cli.operating import perform
-from quorumlog.cli.output import or_unknown, print_json, print_table
+from quorumlog.cli.output import Cell, note, or_unknown, print_json, print_table
 from quorumlog.cli.people import labels_of
 from quorumlog.cli.queue_names import add_vhost
 from quorumlog.cli.queues.messages import add_message_commands, report
@@ -244,7 +245,30 @@ def _describe(client: Client, arguments: argparse.Namespace) -> None:
     if found["totals"]:
         print()
         print_table(("since creation", "messages"), list(found["totals"].items()))
+    _print_keys(found)
     _print_workers(consumers)
+
+
+def _print_keys(found: dict[str, Any]) -> None:
+    if found["paused_for"]:
+        print(f"\na job has paused the queue for {_roughly(found['paused_for'])} more")
+    if not (found["fair_by"] or found["paused_keys"]):
+        return
+    if found["keys"] is None:
+        note("its keys are unknown: they need the permission to read the queue, and a leader for each partition")
+    elif found["keys"]:
+        print()
+        print_table(("key", "waiting", "running", "paused"), [_key_cells(one) for one in found["keys"]])
+    if found["paused_keys"]:
+        print(f"paused keys in all: {found['paused_keys']}")
+    if found["is_listing_keys"]:
+        note("the leader is still reading the backlog, so more jobs wait than are shown for the keys")
+
+
+def _key_cells(one: dict[str, Any]) -> Sequence[Cell]:
+    key = "(no key)" if one["key"] is None else one["key"] or '""'
+    paused = f"for {_roughly(one['paused_for'])}" if one["paused_for"] else None
+    return key, one["waiting"], one["running"], paused
 
 
 def _print_workers(consumers: list[ConsumerInfo]) -> None:

@@ -27,7 +27,8 @@ from quorumlog.aio.queueing.names import (
     unique_name,
 )
 from quorumlog.aio.queueing.shared_letters import SharedLetters, sharers_of
-from quorumlog.core.queues.settings import info_of
+from quorumlog.core.queues.key_counts import LISTED_KEYS
+from quorumlog.core.queues.settings import QueueDescription, description_of, info_of
 from quorumlog.errors import NotAuthorized, Retriable, UnknownQueue
 from quorumlog.tools.operations.action import Guard, Result, Unknown
 
@@ -162,7 +163,7 @@ async def _hides_dead_letters(client: Client, guard: Guard, queue: QueueActivity
 async def _described(client: Client, guard: Guard, name: str, active: ByName | None = None) -> Fields:
     """A description needs every leader of the queue and of its dead letters, and the permission to describe both."""
     try:
-        return asdict(await client.queues.describe(name, timeout=leaders_seconds(guard.timeout)))
+        return _fields_of(await client.queues.describe(name, timeout=leaders_seconds(guard.timeout)))
     except Retriable, NotAuthorized:
         active = active or await _activity(client, guard)
         if name not in active:
@@ -172,7 +173,22 @@ async def _described(client: Client, guard: Guard, name: str, active: ByName | N
 
 async def _from_activity(client: Client, guard: Guard, queue: QueueActivity, active: ByName) -> Fields:
     (stored,) = await queue_calls.list_queues(client._cluster, unique_name(queue), Deadline(guard.timeout))
-    return description_fields(queue, active) | asdict(info_of(stored))
+    fields = description_fields(queue, active) | asdict(info_of(stored))
+    if queue.complete:  # only its dead letters are unknown
+        remote = queue_calls.RemoteQueue(client._cluster, stored, queue.partitions)
+        with suppress(Retriable):
+            stats = await remote.stats(Deadline(leaders_seconds(guard.timeout)), keys=LISTED_KEYS)
+            return _fields_of(description_of(stored, stats, [])) | {"dead": fields["dead"]}
+    return fields
+
+
+def _fields_of(description: QueueDescription) -> Fields:
+    """Keys become text, as JSON has no bytes."""
+    fields = asdict(description)
+    for counts in fields["keys"] or ():
+        if counts["key"] is not None:
+            counts["key"] = counts["key"].decode(errors="backslashreplace")
+    return fields
 
 
 async def _finished(

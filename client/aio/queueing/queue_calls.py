@@ -58,11 +58,12 @@ class RemoteQueue:
     async def _ask[A](self, partition: int, call: Call[A], deadline: Deadline) -> A:
         return await self.cluster.ask_partition_leader(self.queue.topic, partition, call, deadline.left())
 
-    async def stats(self, deadline: Deadline, *, tags_version: int = 0) -> list[pb.QueueStats]:
-        """The counts of each partition, once it uses that version of the tags."""
+    async def stats(self, deadline: Deadline, *, tags_version: int = 0, keys: int = 0) -> list[pb.QueueStats]:
+        """The counts of each partition, once it uses that version of the tags. For `keys`, see `QueuePartition`."""
 
         async def one(source: pb.QueuePartition) -> pb.QueueStats:
             source.tags_version = tags_version
+            source.keys = keys
             return await self._ask(source.partition, lambda to, t: to.queues.DescribeQueue(source, timeout=t), deadline)
 
         return await asyncio.gather(*(one(self.source(partition)) for partition in range(self.partitions)))

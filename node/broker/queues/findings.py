@@ -47,6 +47,9 @@ def queue_findings(catalogue: Catalogue, replica: Replica, stats: pb.QueueStats)
     if stats.ready and stats.limited_by == "paused":
         message = f"it is paused; ready messages: {stats.ready}, the oldest has waited {age}"
         fix = f"to resume, change the AMQP policy that paused it, or run: quorumlog queue alter {name} --max-running N"
+        if stats.paused_ms:
+            message = f"a job has paused it for {stats.paused_ms // 60_000} more minutes; ready messages: {stats.ready}"
+            fix = f"to end that pause now: quorumlog queue resume {name}"
         yield finding(pb.WARNING, "QUEUE_PAUSED", subject, message, fix)
     elif lacks_worker(catalogue, stats):
         message = f"no worker is connected; ready messages: {stats.ready}, the oldest has waited {age}"

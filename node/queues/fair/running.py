@@ -22,14 +22,14 @@ class RunningKeys:
         """By key: how many of its messages are leased. None is zero."""
         self.changed: set[int] = set()
         """The keys whose count, or whose answer from `allows`, may have changed. `Turns` empties it."""
-        self._limit = UNLIMITED
+        self.limit = UNLIMITED
         """The queue's `max_running_per_key`."""
         self._paused: Container[int] = ()
         """The keys that workers have paused."""
 
     def configure(self, policy: pb.QueuePolicy, pauses: Pauses) -> None:
         """Follow the queue's limit and pauses. Leases beyond a lowered limit go on."""
-        self._limit = policy.max_running_per_key or UNLIMITED
+        self.limit = policy.max_running_per_key or UNLIMITED
         self._paused = pauses.by_key
         pauses.on_changed = self._on_pause_changed
         self.changed.update(self.counts)
@@ -39,7 +39,7 @@ class RunningKeys:
 
     def allows(self, key: int) -> bool:
         """Whether a key may have another lease."""
-        return (key == NO_KEY or self.counts.get(key, 0) < self._limit) and key not in self._paused
+        return (key == NO_KEY or self.counts.get(key, 0) < self.limit) and key not in self._paused
 
     def on_moved(self, key: int, message: QueueMessage, source: Status, target: Status) -> None:
         """An open message of this key changes its status."""

@@ -157,11 +157,20 @@ class Turns:
 
     # For operators.
 
+    def startable(self, ready: int) -> int:
+        """At most how many of the queue's `ready` messages the pauses and the limit of keys would let start now."""
+        lanes = self._lanes
+        lanes.refresh()
+        unlisted = self._listing.unlisted + self._log.end - self._backlogs.scanned
+        within_limits = lanes.waiting[NO_KEY] + len(lanes.waiting) * self.running.limit + unlisted
+        return max(0, min(ready - lanes.held_back, within_limits))
+
     @property
-    def held_back(self) -> int:
-        """How many of the messages in lanes belong to keys that are paused or at their limit."""
-        self._lanes.refresh()
-        return self._lanes.held_back
+    def has_key_at_limit(self) -> bool:
+        """Whether a message waits because its key has the most running ones that it may."""
+        limit = self.running.limit
+        waiting = self._lanes.waiting
+        return any(count >= limit and key != NO_KEY and waiting[key] for key, count in self.running.counts.items())
 
     def load_of(self, key: int) -> KeyLoad | None:
         """None if the key has no message that waits for its turn, and none that runs."""

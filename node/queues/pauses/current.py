@@ -79,10 +79,15 @@ class Pauses:
         """Whether nothing may be delivered."""
         return WHOLE_QUEUE in self.by_key or bool(self._unread)
 
+    def left_ms(self, key: int) -> int:
+        """How much longer a key, or WHOLE_QUEUE, is paused; 0 if it is not."""
+        pause = self.by_key.get(key)
+        return 0 if pause is None else max(1, pause.ends_ms - self._clock.earlier_wall_ms())
+
     @property
-    def queue_ends_ms(self) -> int:
-        """The wall time at which the pause of the whole queue ends; 0 if there is none."""
-        return self.by_key[WHOLE_QUEUE].ends_ms if WHOLE_QUEUE in self.by_key else 0
+    def key_count(self) -> int:
+        """How many single keys are paused."""
+        return len(self.by_key) - (WHOLE_QUEUE in self.by_key)
 
     def of_keys(self) -> list[pb.QueuePause]:
         """The pauses of single keys, whichever partition they began on. They must not be changed."""

@@ -176,3 +176,13 @@ def test_a_reader_leaves_room_for_the_queues_of_others(site):
     assert user not in str(site.rpc("ListQueues", other))
     site.native.acls.add(acl_of(user, f"alter topic {topic}"))
     assert not site.rpc("CreateQueue", user, **native).error.code
+
+
+def test_only_a_reader_of_the_topic_sees_a_fair_queues_keys(site, client):
+    topic, own = site.topic(), fresh()
+    site.native.queues.create(own, topic=topic, fair_by="key")
+    with site.native.producer() as producer:
+        producer.send(topic, b"job", key="secret")
+    reader = client(team(site, own, f"read topic {topic}"))
+    until(lambda: [one.key for one in reader.queues.describe(own).keys] == [b"secret"])
+    assert client(team(site, own, f"describe topic {topic}")).queues.describe(own).keys is None
