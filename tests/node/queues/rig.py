@@ -1,11 +1,12 @@
 """Queues on a log in memory and a manual clock."""
 
+import itertools
 import random
 
 from quorumlog.node.clock import ClusterClock, ManualClock
 from quorumlog.node.metadata.queues import with_defaults
 from quorumlog.node.queues import dispatcher
-from quorumlog.node.queues.log import MemoryLog, NotLoaded
+from quorumlog.node.queues.log import NO_RECORD, MemoryLog, NotLoaded
 from quorumlog.node.queues.replicated import state
 from quorumlog.node.queues.requests import calls
 from quorumlog.node.queues.watch import QueueWatch
@@ -94,6 +95,11 @@ class Log(MemoryLog):
         self.reads += 1
         return super().read(offset)
 
+    def loaded(self, offsets):
+        """As if each read brought the next 64 offsets."""
+        rows = [self.read(offset) for offset in offsets if offset < offsets[0] + 64]
+        return [(record, appended_ms) for record, appended_ms in rows if record is not NO_RECORD]
+
     def skip_gap(self, offset):
         return max(offset, self.start)
 
@@ -107,6 +113,13 @@ class Log(MemoryLog):
         else:
             self.held.append((update, done))
 
+    def commit_held(self):
+        """Apply the commits that were held up, and hold no more."""
+        held = self.held or []
+        self.held = None
+        for update, done in held:
+            self.commit(update, done)
+
     def remove(self, offsets):
         """Delete records, whether they are settled or not."""
         for offset in offsets:
@@ -116,8 +129,9 @@ class Log(MemoryLog):
 class Attached(Queue):
     """A queue that is attached to a topic, whose log keeps settled records. Its leader and policy can change."""
 
-    def __init__(self, **policy):
-        super().__init__(**policy)
+    def __init__(self, usage=None, **policy):
+        super().__init__(usage, **policy)
+        self.usage = usage
         self.definition = self.dispatcher.queue
         self.log = Log()
         self.log.state.follows_retention = self.definition.policy.follows_retention
@@ -133,7 +147,15 @@ class Attached(Queue):
         log.term += 1
         log.held = None
         self.dispatcher = dispatcher.Dispatcher(
-            self.definition, self.route, log.state, log, clock, self.timers, random.Random(1), watch=self.watch
+            self.definition,
+            self.route,
+            log.state,
+            log,
+            clock,
+            self.timers,
+            random.Random(1),
+            self.usage,
+            watch=self.watch,
         )
         self.run()
 
@@ -163,3 +185,63 @@ class Attached(Queue):
         self.log.remove(range(self.log.start, offset))
         self.log.start = offset
         self.send()  # nothing, but it wakes the dispatcher
+
+
+class Stream:
+    """A worker that, like the client's, claims its jobs and repeats its unconfirmed settlements after `connect`.
+
+    It calls `on_job(record, redelivered)` for each delivery, once that is in `held`.
+    """
+
+    def __init__(self, queue, worker_id, on_job, *, fills=False):
+        self.held = {}
+        """By offset: the leases of the jobs that it has not settled."""
+        self.credit = 0
+        """How many more jobs it has asked for."""
+        self.acked = set()
+        """The offsets whose acks are confirmed."""
+        self._queue = queue
+        self._worker_id = worker_id
+        self._on_job = on_job
+        self._fills = fills
+        self._unconfirmed = {}
+        """By sequence number: the settlements of a request."""
+        self._sequences = itertools.count(1)
+        self.connect()
+
+    def connect(self):
+        """Open a stream to the current leader."""
+        request = pb.WorkOpen(worker_id=self._worker_id, held=self.held.values())
+        self._worker = self._queue.dispatcher.workers.attach(request, self._on_response)
+        for sequence, settlements in list(self._unconfirmed.items()):
+            self._send(settlements=settlements, sequence=sequence)
+        self._send(credit=self.credit, fills=self._fills)
+
+    def ask(self, credit):
+        self.credit += credit
+        self._send(credit=credit)
+
+    def settle(self, offsets, action, **more):
+        sequence = next(self._sequences)
+        settlements = [pb.Settlement(lease=self.held.pop(offset), action=action, **more) for offset in offsets]
+        self._unconfirmed[sequence] = settlements
+        if action == "ACK":
+            self._send(acks=offsets, sequence=sequence)
+        else:
+            self._send(settlements=settlements, sequence=sequence)
+
+    def _send(self, **request):
+        self._queue.dispatcher.workers.on_request(self._worker, pb.WorkRequest(**request))
+
+    def _on_response(self, response):
+        assert not response.lost
+        confirmed = self._unconfirmed.pop(response.committed, ())
+        self.acked.update(one.lease.offset for one in confirmed if one.action == pb.Settlement.ACK)
+        got = response.deliveries
+        rows = zip(got.records, got.attempts, got.redelivered, strict=True)
+        for serial, (record, attempt, redelivered) in enumerate(rows, got.first_serial):
+            assert record.offset not in self.held
+            lease = pb.Lease(offset=record.offset, leader_epoch=got.leader_epoch, serial=serial, attempt=attempt)
+            self.held[record.offset] = lease
+            self.credit -= 1
+            self._on_job(record, redelivered)
