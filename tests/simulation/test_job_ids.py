@@ -88,7 +88,7 @@ def test_a_delayed_job_is_known_deduplicated_and_cancellable_before_it_is_due():
     assert not any(replica_of(node).partition.timers.jobs.fired for node in world.nodes.values())
 
 
-@pytest.mark.parametrize("policy", [{}, {"ordered_by_key": True}, {"max_priority": 3}])
+@pytest.mark.parametrize("policy", [{}, {"ordered_by_key": True}, {"max_priority": 3}, {"fair_by_key": True}])
 def test_an_id_is_free_again_once_its_job_was_purged_or_is_forgotten(policy):
     world = remembering(**policy)
     for job_id in b"done", b"running", b"selected", b"purged":
@@ -342,7 +342,9 @@ RANKS = {"": 0, "delayed": 1, "waiting": 2, "running": 2, "retrying": 2, "cancel
 @pytest.mark.parametrize("seed", range(40))
 def test_the_first_job_with_an_id_runs_whatever_is_delayed_cancelled_or_fails_over(seed):
     rng = random.Random(seed)
-    world = remembering(seed, **rng.choice([{}, {"ordered_by_key": True}, {"max_priority": 1}]))
+    world = remembering(
+        seed, fair_by_key=seed % 2 == 1, **rng.choice([{}, {"ordered_by_key": True}, {"max_priority": 1}])
+    )
     ids = [b"%d" % number for number in range(12)]
     first = {}  # by id: the value that was sent first
     ranks = dict.fromkeys(ids, 0)
