@@ -123,6 +123,12 @@ class Lanes:
         """With `ordered_by_key`: whether its messages in the backlog must wait for an open one."""
         return self._backlogs.ordered and self._table.is_busy(lane.key)
 
+    def serve(self, line: Line, lane: Lane, offset: int) -> None:
+        """A ready message is leased. Its line is up to date at once, and the rest at the next `refresh`."""
+        self.remove_ready(lane, offset)
+        line.end_turn(lane)
+        self._place(line, lane, self._running.allows(lane.key))
+
     def place_again(self, keys: list[int]) -> None:
         """Let `refresh` give their lanes a new place."""
         self._changed.update(keys)

@@ -7,10 +7,10 @@ from quorumlog.node.queues.replicated.message import QueueMessage, Status
 
 
 class BacklogObserver(Protocol):
-    """Hears of every message that leaves a backlog."""
+    """Hears of every message that leaves a backlog, except those that it has opened ahead itself."""
 
-    def on_left(self, message: QueueMessage, *, is_opened: bool) -> None:
-        """A message has left its backlog. It `is_opened` if that was ahead of the cursor, for a later delivery."""
+    def on_left(self, message: QueueMessage) -> None:
+        """A message has left its backlog, at the cursor or by a removal."""
 
     def on_missed(self) -> None:
         """Retention or compaction has deleted some messages."""
@@ -20,7 +20,7 @@ class BacklogObserver(Protocol):
 
 
 class TableObserver(Protocol):
-    """Hears of every change to an open message."""
+    """Hears of every change to an open message, except those that it has asked for: `open_ahead`, `lease_ready`."""
 
     def on_moved(self, message: QueueMessage, source: Status, target: Status) -> None:
         """A message changes its status. A new one counts as READY before."""

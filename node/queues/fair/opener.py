@@ -14,7 +14,7 @@ from quorumlog.node.queues.fair.lanes import Lanes
 from quorumlog.node.queues.fair.line import Line
 from quorumlog.node.queues.fair.reader import LaneReader
 from quorumlog.node.queues.fair.running import key_of
-from quorumlog.node.queues.log import QueueLog
+from quorumlog.node.queues.log import NO_RECORD, QueueLog
 from quorumlog.node.queues.replicated.message import QueueMessage
 from quorumlog.node.queues.table import MessageTable
 
@@ -84,27 +84,37 @@ class Opener:
         """Read all that is planned, and then open it. Raises NotLoaded, and continues when it is called again."""
         plan = self._plan
         assert plan is not None
-        backlogs = self._backlogs
-        lanes = self._lanes
-        priority = plan.line.backlog.priority
+        line = plan.line
+        priority = line.backlog.priority
         while plan.unread:
             offset, key = plan.unread[0]
-            message = backlogs.message_of(offset, self._reader.read_ahead(plan.line, offset))
+            row = self._reader.read_ahead(line, offset)
             plan.unread.popleft()
-            if message is not None:
-                plan.messages.append(message)
-            elif (lane := lanes.find(priority, key)) is not None:  # retention or compaction has removed the record
-                lanes.remove_listed(lane, offset)
+            if row[0] is not NO_RECORD:
+                plan.messages.append(self._backlogs.listed_message(offset, row, priority, key))
+            elif (lane := line.lanes.get(key)) is not None:  # retention or compaction has removed it
+                self._lanes.remove_listed(lane, offset)
         self._plan = None
-        lanes.place_again(plan.keys)
-        for message in self._table.open_ahead(list(filter(self._may_open, plan.messages))):
-            lanes.add_ready(message)  # now, or a lane that has no others would be deleted, and lose its turn
+        self._lanes.place_again(plan.keys)
+        self._open(line, plan.messages)
 
-    def _may_open(self, message: QueueMessage) -> bool:
-        """While records were read, the message may have left its backlog, or a redrive may have taken its key."""
-        if self._backlogs.holds(message):
-            return not (message.key_hash and self._table.is_busy(message.key_hash))
-        self._reader.forget(message.priority, message.offset)
-        if (lane := self._lanes.find(message.priority, key_of(message))) is not None:
-            self._lanes.remove_listed(lane, message.offset)
-        return False
+    def _open(self, line: Line, messages: list[QueueMessage]) -> None:
+        """While records were read, a message may have left its backlog, or a redrive may have taken its key."""
+        backlogs = self._backlogs
+        table = self._table
+        start = backlogs.position(line.backlog)
+        chosen = []
+        for message in messages:
+            is_held = message.offset >= start and message.offset not in backlogs.removed
+            if is_held and message.key_hash and table.is_busy(message.key_hash):
+                continue
+            if (lane := line.lanes.get(key_of(message))) is not None:
+                self._lanes.remove_listed(lane, message.offset)
+            if is_held:
+                chosen.append(message)
+        # They join their lanes now, or a lane that has no others would be deleted, and lose its turn.
+        for message in table.open_ahead(line.backlog, chosen) if chosen else ():
+            self._lanes.add_ready(message)
+        for message in messages:
+            if message.offset not in table.open:
+                self._reader.forget(message.priority, message.offset)

@@ -15,7 +15,7 @@ from typing import Final
 from quorumlog.node.queues.backlog import Backlogs
 from quorumlog.node.queues.fair.lane import Lane
 from quorumlog.node.queues.fair.line import Line
-from quorumlog.node.queues.log import BatchedLog, Decode, QueueLog, Row
+from quorumlog.node.queues.log import NO_RECORD, BatchedLog, Decode, QueueLog, Row
 from quorumlog.node.queues.priorities.kept import KeptBudget, KeptRecords
 from quorumlog.node.queues.priorities.reader import LOOK_BACK, PLANNED_SHARE, RECORD_BYTES_MAX, RECORD_OVERHEAD_BYTES
 from quorumlog.node.queues.replicated.removed import BITMAP_OFFSETS
@@ -88,19 +88,30 @@ class LaneReader:
 
     def read_ahead(self, line: Line, offset: int) -> Row:
         """Like `read`, for a message that is delivered after the next commit. Raises NotLoaded."""
-        row = self.read(line, offset)
-        if len(line.lanes) > CACHED_LANES_MAX and self._batches is not None and row[0].offset == offset:
-            self._kept.add(line.backlog.priority, *row)
+        if (row := self._from_kept(line, offset)) is not None:
+            return row
+        record, appended_ms = row = self.read(line, offset)
+        if len(line.lanes) > CACHED_LANES_MAX and self._batches is not None and record is not NO_RECORD:
+            self._check_passes()
+            self._kept.add(line.backlog.priority, record, appended_ms)
         return row
+
+    def _from_kept(self, line: Line, offset: int) -> Row | None:
+        if not self._kept.size_bytes or offset < self._log.start:
+            return None
+        self._check_passes()
+        return self._kept.get(line.backlog.priority, offset)
+
+    def _check_passes(self) -> None:
+        if self._passes != self._log.passes:
+            self._passes = self._log.passes
+            self._kept.clear()
 
     def read(self, line: Line, offset: int) -> Row:
         """Like `QueueLog.read`, for a message of this line. Raises NotLoaded."""
         log = self._log
-        if self._passes != log.passes:
-            self._passes = log.passes
-            self._kept.clear()
         while self._batches is not None and offset >= log.start:
-            if (row := self._kept.get(line.backlog.priority, offset) or self._batches.cached(offset)) is not None:
+            if (row := self._from_kept(line, offset) or self._batches.cached(offset)) is not None:
                 return row
             if offset in self._last_read or not self._should_pick(line, offset):
                 break
@@ -136,6 +147,7 @@ class LaneReader:
         self._last_read = range(start, end if end > start else needed + 1)
         if clears != self._clears:
             return
+        self._check_passes()
         kept = self._kept
         priority = line.backlog.priority
         missing = {offset for offset in self._wanted_in(line, start, end) if not kept.has(priority, offset)}

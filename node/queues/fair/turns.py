@@ -4,7 +4,7 @@
 may be served. The chosen message is usually not at the cursor, so `Opener` opens it first, and `LaneReader` reads it.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 
 from quorumlog.common.queues.key_hashes import NO_KEY
 from quorumlog.node.queues.backlog import Backlogs
@@ -137,6 +137,22 @@ class Turns:
             self._wake(0)
         return None
 
+    def lease_in_turn(self, backlog: PriorityBacklog) -> Iterator[QueueMessage]:
+        """A fast `front`, as long as the next messages are open. Asking for the next counts the previous as leased.
+
+        So the caller must lease those with `MessageTable.lease_ready`, which reports nothing.
+        """
+        lanes = self._lanes
+        opened = self._table.open
+        lanes.refresh()
+        line = lanes.lines.get(backlog.priority)
+        while line is not None and (lane := line.first()) is not None and lane.ready_count:
+            message = opened[lane.first_ready(lanes.ready)]
+            yield message
+            self.running.on_moved(lane.key, message, Status.READY, Status.LEASED)
+            self._reader.forget(message.priority, message.offset)
+            lanes.serve(line, lane, message.offset)
+
     def read(self, backlog: PriorityBacklog, offset: int) -> Row:
         """Like `Backlogs.read`, for the message that `front` gave. Raises NotLoaded."""
         if offset not in self._lanes.ready:
@@ -233,12 +249,11 @@ class Turns:
 
     # What the backlogs report.
 
-    def on_left(self, message: QueueMessage, *, is_opened: bool) -> None:
+    def on_left(self, message: QueueMessage) -> None:
         """See BacklogObserver."""
         if (lane := self._lanes.find(message.priority, key_of(message))) is not None:
             self._lanes.remove_listed(lane, message.offset)
-        if not is_opened:
-            self._reader.forget(message.priority, message.offset)
+        self._reader.forget(message.priority, message.offset)
 
     def on_missed(self) -> None:
         """See BacklogObserver. Compaction takes records from anywhere, so then all is listed again."""
