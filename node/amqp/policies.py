@@ -26,6 +26,7 @@ from quorumlog.node.amqp.errors import ReplyCode, from_error, refused, refusing_
 from quorumlog.node.metadata.amqp_topology import TOPICS_EXCHANGE
 from quorumlog.node.metadata.changes import stale_edit
 from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.metadata.key_placement import is_guarded, place_altered_queue
 from quorumlog.node.metadata.queues import refuse_fairness, refuse_partitions
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.util.ignored import log_ignored
@@ -202,6 +203,12 @@ def put_queue(catalogue: CatalogueState, old: pb.AmqpQueue, new: pb.AmqpQueue, c
         partitions = len(catalogue.topics[old.stored_as].partitions)
         if error := refuse_partitions(stored, partitions) or refuse_fairness(catalogue, stored):
             raise from_error(error, ReplyCode.PRECONDITION_FAILED)
+        if partitions > 1 and is_guarded(stored) and not is_guarded(catalogue.queues[old.stored_as]):
+            raise refused(
+                f"queue {old.name!r} has {partitions} partitions, so its backlog must be checked for a limit on each "
+                f"key: first run `quorumlog queue alter NAME --fair-by key --max-running-per-key N`"
+            )
+        place_altered_queue(catalogue, change.queues, stored)
 
 
 def _alter(stored: pb.QueuePolicy, before: pb.QueuePolicy, after: pb.QueuePolicy) -> None:

@@ -209,6 +209,7 @@ class Components:
         QueueKeyGate(context, self.key_census, self.queue_admin)
         self.redrives = RedriveHandler(context, self.queues, self.internal_producer)
         positions = PositionCalls(context, self.offsets, self.queues)
+        self.positions = positions
         context.registry.before_more_partitions = partial(refuse_backlog, positions.ask)
         self.archived_starts = ArchivedStarts(context, positions, commits)
         self.share_groups = add(

@@ -1,6 +1,6 @@
-"""Which hash has placed the keys that wait in a topic's ordered queues.
+"""Which hash has placed the keys that wait in a topic's *guarded* queues: those that order or limit each key.
 
-A queue orders a key within one partition. So a key must not enter a partition while it waits in another. If one hash
+A queue does that within one partition. So a key must not enter a partition while it waits in another. If one hash
 has placed all waiting keys, a leader can tell that by itself. Otherwise it asks the others; see `queues/key_gate.py`.
 
 A placement goes from UNKNOWN over EXPECTED to PROVEN, and back to UNKNOWN before a key is stored against its hash.
@@ -47,9 +47,14 @@ def fits(key_hash: KeyHash, keys: Collection[bytes], partition: int, partitions:
     return all(partitioner(key, partitions) == partition for key in keys)
 
 
+def binds_keys(policy: pb.QueuePolicy) -> bool:
+    """Whether a queue keeps its promise only while each key waits in one partition."""
+    return policy.ordered_by_key or policy.max_running_per_key > 0
+
+
 def is_guarded(queue: pb.Queue) -> bool:
-    """Whether writes are refused for the order of this queue. Not if a mere reader of the topic may have created it."""
-    return queue.policy.ordered_by_key and not queue.group and not queue.creator
+    """Whether writes are refused for the keys of this queue. Not if a mere reader of the topic may have created it."""
+    return binds_keys(queue.policy) and not queue.group and not queue.creator
 
 
 def guarded_queues(catalogue: CatalogueState, topic: Topic) -> list[pb.Queue]:
@@ -80,9 +85,21 @@ def place_new_queue(catalogue: CatalogueState, change: ChangeQueues) -> None:
         queue.key_placement.state = pb.KeyPlacement.PROVEN
         queue.key_placement.partitions = len(change.topics[0].placements)
         return
-    # The new queue may begin with records that the others have settled.
+    _forget_placements(catalogue, change, queue)
+
+
+def place_altered_queue(catalogue: CatalogueState, change: ChangeQueues, queue: pb.Queue) -> None:
+    """Complete a change that alters `queue`, which is one of `change.put`."""
+    if not is_guarded(queue):
+        queue.ClearField("key_placement")  # nobody would keep it true
+    elif not is_guarded(catalogue.queues[queue.name]):
+        _forget_placements(catalogue, change, queue)
+
+
+def _forget_placements(catalogue: CatalogueState, change: ChangeQueues, queue: pb.Queue) -> None:
+    """A queue that is guarded from now on may have records that the others have settled."""
     for other in catalogue.queues_of(queue.topic_id):
-        if other.HasField("key_placement"):
+        if other.HasField("key_placement") and other.name != queue.name:
             change.put.append(other)
             change.put[-1].ClearField("key_placement")
 
@@ -110,7 +127,7 @@ def redrive_partition(catalogue: CatalogueState, topic: Topic, key: bytes, origi
         return partition_for_key(key, count)
     stored = queues[0].key_placement
     # The origin is better evidence than the hash, which may fit a few keys of a custom partitioner by chance.
-    if origin is not None and 0 <= origin < count and (stored.state == pb.KeyPlacement.UNKNOWN or _never_grew(topic)):
+    if origin is not None and 0 <= origin < count and (stored.state == pb.KeyPlacement.UNKNOWN or never_grew(topic)):
         return origin
     return PARTITIONERS[stored.hash](key, count)
 
@@ -127,7 +144,7 @@ def dead_letter_partition(catalogue: CatalogueState, target: Topic, key: bytes, 
     return PARTITIONERS[stored.hash](key, count)
 
 
-def _never_grew(topic: Topic) -> bool:
+def never_grew(topic: Topic) -> bool:
     """Whether the first and the last partition were placed together. False if all replicas of one have moved."""
     first = {replica.placed_at_index for replica in topic.partitions[0].placed}
     return any(replica.placed_at_index in first for replica in topic.partitions[-1].placed)

@@ -12,6 +12,7 @@ from quorumlog.node.metadata import decisions
 from quorumlog.node.metadata.changes import Decision
 from quorumlog.node.metadata.configs import describe_configs
 from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.metadata.key_placement import binds_keys
 from quorumlog.node.metadata.mirrors import alter_mirrored, refuse_more_partitions
 from quorumlog.node.metadata.teams import Use, refuse_team_growth
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, RegisteredNode, Topic
@@ -106,7 +107,7 @@ class AdminHandler:
             configs=dict(topic.configs),
             created_at_ms=topic.created_at_ms,
             mirrored=topic.mirrored,
-            has_ordered_queue=bool(self._ordered_queues(topic)),
+            has_ordered_queue=bool(self._queues_binding_keys(topic)),
         )
         for partition in topic.partitions:
             metadata.partitions.add(
@@ -152,7 +153,7 @@ class AdminHandler:
         """Raise a topic's partition count. A mirror must follow its source, whatever its queues hold."""
         known = self._catalogue.topic(request.name)
         grows = known is not None and request.total > len(known.partitions)
-        ordered = self._ordered_queues(known) if known and grows and self._cluster.takes_requests else []
+        binding = self._queues_binding_keys(known) if known and grows and self._cluster.takes_requests else []
 
         def decide(response: pb.AddPartitionsResponse) -> Decision:
             decision = self._place(partial(decisions.add_partitions, self._catalogue, request, rng=self._rng))
@@ -161,7 +162,7 @@ class AdminHandler:
             topic = self._catalogue.topics[decision.name]
             if decision.placements and not by_mirror and (refusal := refuse_more_partitions(topic)):
                 return refusal
-            if decision.placements and not by_mirror and self._ordered_queues(topic) != ordered:
+            if decision.placements and not by_mirror and self._queues_binding_keys(topic) != binding:
                 return make_error(pb.NOT_YET_AVAILABLE, f"the queues of topic {topic.name!r} have just changed")
             response.topic.CopyFrom(self.topic_metadata(topic))
             for placement in decision.placements:
@@ -173,17 +174,17 @@ class AdminHandler:
             self._changes.answer(pb.AddPartitionsResponse, decide, with_leaders, validate_only=request.validate_only)
 
         async def change_if_drained(topic: Topic) -> pb.AddPartitionsResponse:
-            if refusal := await self._registry.before_more_partitions(topic, ordered):
+            if refusal := await self._registry.before_more_partitions(topic, binding):
                 raise Refused(refusal)
             return await uninterrupted(Callback[pb.AddPartitionsResponse](change))
 
-        if known is not None and ordered and not by_mirror:
+        if known is not None and binding and not by_mirror:
             self._tasks.answer(pb.AddPartitionsResponse, change_if_drained(known), reply)
         else:
             change(reply)
 
-    def _ordered_queues(self, topic: Topic) -> list[pb.Queue]:
-        return [queue for queue in self._catalogue.queues_of(topic.topic_id) if queue.policy.ordered_by_key]
+    def _queues_binding_keys(self, topic: Topic) -> list[pb.Queue]:
+        return [queue for queue in self._catalogue.queues_of(topic.topic_id) if binds_keys(queue.policy)]
 
     def _with_leaders[Grown: pb.CreateTopicResponse | pb.AddPartitionsResponse](
         self, reply: Callable[[Grown], None], response: Grown

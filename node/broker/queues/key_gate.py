@@ -1,4 +1,4 @@
-"""Keeps a key out of a partition while messages with that key wait in another one, for a queue that is ordered by key.
+"""Keeps a key out of a partition while messages with that key wait in another one, if a queue orders or limits keys.
 
 While the topic's placement is PROVEN (`metadata/key_placement.py`), a write that fits its hash passes at once. Others
 wait in their partition's line. The leader first withdraws a placement that a write does not fit, and then asks
@@ -210,8 +210,8 @@ class QueueKeyGate(KeyGate):
         """It names neither the key nor the queue, which the writer and the node's log may not be meant to see."""
         partition = leader.replica.descriptor.partition
         message = (
-            f"topic {topic.name!r} has a queue that is ordered by key, and a key of this batch for partition "
-            f"{partition} may still have messages in partition {other}, which it would overtake"
+            f"topic {topic.name!r} has a queue with ordered_by or max_running_per_key, and a key of this batch for "
+            f"partition {partition} may still have messages in partition {other}, beside which it would run"
         )
         return make_error(pb.KEY_OUT_OF_ORDER, message)
 

@@ -115,3 +115,30 @@ def test_any_text_is_a_rate_in_range_or_none():
     for _ in range(3000):
         text = "".join(rng.choices([*"019./e-² \n", "9" * 9, "inf", "/s", "/m", "/h"], k=rng.randrange(6)))
         assert not per_second(text) or (0 < per_second(text) <= float(text[:-2]) <= 1e9)
+
+
+@pytest.mark.parametrize("lease_ms", [0, 60_000])
+def test_a_new_leader_counts_the_leases_of_receive_against_their_key(lease_ms):
+    queue = Attached(fair_by_key=True, max_running_per_key=2)
+    queue.send(b"1", b"2", b"3", key=b"a")
+    assert queue.receive(lease_ms=lease_ms) == [b"1", b"2"]
+    queue.fail_over()
+    assert queue.receive() == []
+    queue.settle(b"1", "ACK")
+    assert queue.receive() == [b"3"]
+
+
+def test_a_limit_counts_jobs_and_retries_from_before_it_and_a_lower_one_takes_none_away():
+    queue = Attached()
+    queue.send(b"1", b"2", b"3", b"4", key=b"a")
+    queue.receive(3, lease_ms=60_000)
+    queue.settle(b"3", "NACK", delay_ms=1000)
+    queue.alter(fair_by_key=True, max_running_per_key=2)
+    queue.fail_over()
+    queue.run(2)
+    assert queue.receive() == []
+    queue.alter(max_running_per_key=1)
+    assert not queue.settle(b"1", "ACK").refused
+    assert queue.receive() == []
+    queue.settle(b"2", "ACK")
+    assert queue.receive() == [b"3"]
