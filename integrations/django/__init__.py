@@ -11,6 +11,6 @@ except ModuleNotFoundError as error:
     ) from error
 
 from quorumlog.django.backend import Backend
-from quorumlog.django.errors import TaskAborted
+from quorumlog.django.errors import RetryLater, TaskAborted
 
-__all__ = ["Backend", "TaskAborted"]
+__all__ = ["Backend", "RetryLater", "TaskAborted"]

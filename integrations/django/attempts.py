@@ -23,7 +23,7 @@ from quorumlog.core.queues.job import Job, Reject
 from quorumlog.core.sends import JobSends, collecting
 from quorumlog.django.backend import Backend
 from quorumlog.django.database import Outage, discard_connections, reaching, release_connection
-from quorumlog.django.errors import TaskAborted
+from quorumlog.django.errors import RetryLater, TaskAborted
 from quorumlog.django.models import StoredResult
 from quorumlog.django.results import (
     RETRY_SECONDS,
@@ -32,6 +32,7 @@ from quorumlog.django.results import (
     NotStored,
     fail,
     give_up,
+    postpone,
     record_end,
     start,
     succeed,
@@ -108,7 +109,8 @@ class _Attempt:
                     self._run(stored)
         except Outage as error:
             _log.warning("task %s waits for the database: %s", self._id, error)
-            self._job.release(delay=RETRY_SECONDS)
+            if not self._job._settled:
+                self._job.release(delay=RETRY_SECONDS)
         except NoResult as error:
             if not self.leave_to_owner():
                 raise Reject(str(error)) from None
@@ -127,6 +129,12 @@ class _Attempt:
             value = normalize_json(value)
         except KeyboardInterrupt:
             raise
+        except RetryLater as later:
+            try:
+                self.end(partial(postpone, attempt=len(stored.worker_ids)), OUTCOME_SECONDS)
+            finally:
+                self._job.release(delay=later.delay, pause=later.pause)
+            return
         except BaseException as error:
             if has_returned:
                 error.add_note(_NOT_JSON)

@@ -101,6 +101,14 @@ def succeed(stored: StoredResult, value: Any) -> bool:
     return True
 
 
+def postpone(stored: StoredResult, attempt: int) -> bool:
+    """Let a task wait for its next run, unless it has gone on from that `attempt`."""
+    if (stored.status, len(stored.worker_ids)) != (Status.RUNNING, attempt):
+        return False
+    stored.status = Status.READY
+    return True
+
+
 def give_up(stored: StoredResult, error: BaseException) -> bool:
     """Fail a task whose outcome was not stored. Most earlier errors go, since they may be what is too large."""
     del stored.errors[:-1]

@@ -11,6 +11,7 @@ from django.tasks import task
 from django.tasks.signals import task_enqueued, task_finished, task_started
 
 from quorumlog import Reject, connect
+from quorumlog.django import RetryLater
 
 
 @receiver([task_enqueued, task_started, task_finished])
@@ -37,6 +38,8 @@ def act(context, *steps):
             raise OSError("busy \0")
         case "reject":
             raise Reject("never")
+        case "pause":
+            raise RetryLater(1, pause="queue")
         case "send":
             producer().send("small", bytes(5000))
         case "return an object":

@@ -133,6 +133,15 @@ def test_tasks_follow_their_transaction_priority_and_time(alias, tasks, client):
             echo.get_result(unknown)
 
 
+def test_a_task_pauses_its_queue_from_a_child_process_and_loses_no_attempt(tasks):
+    pausing = tasks.act.enqueue("pause", "pause", "raise", "done")
+    other = tasks.echo.enqueue()
+    with working("--backend default --processes 1 --prefetch 2"):
+        assert outcome(pausing) == ("SUCCESSFUL", 4, [OSError])
+        assert outcome(other) == ("SUCCESSFUL", 1, [])
+    assert other.started_at >= pausing.started_at + timedelta(seconds=0.9)
+
+
 def test_failures_are_retried_recorded_and_redriven(tasks, client, folder):
     results = task_backends["default"].results
     client.topics.create("small", configs={"max.message.bytes": 2000})
