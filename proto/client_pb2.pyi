@@ -106,7 +106,7 @@ class _ErrorCodeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorCode.V
     QUEUE_FULL: _ErrorCode.ValueType  # 92
     """`room` says how many messages would still fit"""
     KEY_OUT_OF_ORDER: _ErrorCode.ValueType  # 93
-    """a key still has messages in another partition of a queue that is ordered by key"""
+    """a key still has messages in another partition of a queue that orders or limits each key"""
     INVALID_TRANSACTION_STATE: _ErrorCode.ValueType  # 100
     """a write outside a transaction, or a commit or abort that contradicts an earlier one"""
     TRANSACTION_ABORTED: _ErrorCode.ValueType  # 101
@@ -191,7 +191,7 @@ QUEUE_EXISTS: ErrorCode.ValueType  # 91
 QUEUE_FULL: ErrorCode.ValueType  # 92
 """`room` says how many messages would still fit"""
 KEY_OUT_OF_ORDER: ErrorCode.ValueType  # 93
-"""a key still has messages in another partition of a queue that is ordered by key"""
+"""a key still has messages in another partition of a queue that orders or limits each key"""
 INVALID_TRANSACTION_STATE: ErrorCode.ValueType  # 100
 """a write outside a transaction, or a commit or abort that contradicts an earlier one"""
 TRANSACTION_ABORTED: ErrorCode.ValueType  # 101
@@ -1158,7 +1158,7 @@ class TopicMetadata(_message.Message):
     mirrored: _builtins.bool
     """a mirror copies it from another cluster, and it is not promoted yet"""
     has_ordered_queue: _builtins.bool
-    """a queue keeps the order of its keys, so producers should notice added partitions soon"""
+    """a queue orders or limits each key, so producers should notice added partitions soon"""
     @_builtins.property
     def error(self) -> Global___Error: ...
     @_builtins.property
@@ -7228,6 +7228,58 @@ class PeekQueueRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PeekQueueRequest: _TypeAlias = PeekQueueRequest  # noqa: Y015
+
+@_typing.final
+class ResumeQueueRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SOURCE_FIELD_NUMBER: _builtins.int
+    KEY_HASH_FIELD_NUMBER: _builtins.int
+    key_hash: _builtins.int
+    """only this pause, as in QueuePause; not set: all"""
+    @_builtins.property
+    def source(self) -> Global___QueuePartition: ...
+    def __init__(
+        self,
+        *,
+        source: Global___QueuePartition | None = ...,
+        key_hash: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_key_hash", b"_key_hash", "key_hash", b"key_hash", "source", b"source"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key_hash", b"_key_hash", "key_hash", b"key_hash", "source", b"source"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__key_hash: _TypeAlias = _typing.Literal["key_hash"]  # noqa: Y015
+    _WhichOneofArgType__key_hash: _TypeAlias = _typing.Literal["_key_hash", b"_key_hash"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__key_hash) -> _WhichOneofReturnType__key_hash | None: ...
+
+Global___ResumeQueueRequest: _TypeAlias = ResumeQueueRequest  # noqa: Y015
+
+@_typing.final
+class ResumeQueueResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ERROR_FIELD_NUMBER: _builtins.int
+    KEY_HASHES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def error(self) -> Global___Error: ...
+    @_builtins.property
+    def key_hashes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """of the pauses that it has ended"""
+
+    def __init__(
+        self,
+        *,
+        error: Global___Error | None = ...,
+        key_hashes: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "key_hashes", b"key_hashes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ResumeQueueResponse: _TypeAlias = ResumeQueueResponse  # noqa: Y015
 
 @_typing.final
 class PurgeQueueResponse(_message.Message):

@@ -1807,6 +1807,11 @@ class QueuesStub(object):
                 request_serializer=quorumlog_dot_proto_dot_client__pb2.QueuePartition.SerializeToString,
                 response_deserializer=quorumlog_dot_proto_dot_client__pb2.PurgeQueueResponse.FromString,
                 _registered_method=True)
+        self.ResumeQueue = channel.unary_unary(
+                '/quorumlog.v1.Queues/ResumeQueue',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.ResumeQueueRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.ResumeQueueResponse.FromString,
+                _registered_method=True)
         self.RedriveQueue = channel.unary_unary(
                 '/quorumlog.v1.Queues/RedriveQueue',
                 request_serializer=quorumlog_dot_proto_dot_client__pb2.RedriveQueueRequest.SerializeToString,
@@ -1928,6 +1933,13 @@ class QueuesServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ResumeQueue(self, request, context):
+        """Ends the pauses that workers have asked for. Call it for each partition.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def RedriveQueue(self, request, context):
         """Moves one batch of dead letters back. Goes to the leader of a partition of the dead-letter queue.
         """
@@ -2017,6 +2029,11 @@ def add_QueuesServicer_to_server(servicer, server):
                     servicer.PurgeQueue,
                     request_deserializer=quorumlog_dot_proto_dot_client__pb2.QueuePartition.FromString,
                     response_serializer=quorumlog_dot_proto_dot_client__pb2.PurgeQueueResponse.SerializeToString,
+            ),
+            'ResumeQueue': grpc.unary_unary_rpc_method_handler(
+                    servicer.ResumeQueue,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.ResumeQueueRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.ResumeQueueResponse.SerializeToString,
             ),
             'RedriveQueue': grpc.unary_unary_rpc_method_handler(
                     servicer.RedriveQueue,
@@ -2459,6 +2476,33 @@ class Queues(object):
             '/quorumlog.v1.Queues/PurgeQueue',
             quorumlog_dot_proto_dot_client__pb2.QueuePartition.SerializeToString,
             quorumlog_dot_proto_dot_client__pb2.PurgeQueueResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ResumeQueue(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorumlog.v1.Queues/ResumeQueue',
+            quorumlog_dot_proto_dot_client__pb2.ResumeQueueRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.ResumeQueueResponse.FromString,
             options,
             channel_credentials,
             insecure,

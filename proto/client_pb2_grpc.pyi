@@ -568,6 +568,8 @@ class QueuesStub:
     """In a queue with `remember_ms`: tells a job's status by its id, cancels it, or waits for jobs to end."""
     PurgeQueue: _grpc.UnaryUnaryMultiCallable[_client_pb2.QueuePartition, _client_pb2.PurgeQueueResponse]
     """Drops all messages that are ready or wait for a retry."""
+    ResumeQueue: _grpc.UnaryUnaryMultiCallable[_client_pb2.ResumeQueueRequest, _client_pb2.ResumeQueueResponse]
+    """Ends the pauses that workers have asked for. Call it for each partition."""
     RedriveQueue: _grpc.UnaryUnaryMultiCallable[_client_pb2.RedriveQueueRequest, _client_pb2.RedriveQueueResponse]
     """Moves one batch of dead letters back. Goes to the leader of a partition of the dead-letter queue."""
 
@@ -607,6 +609,8 @@ class QueuesAsyncStub(QueuesStub):
     """In a queue with `remember_ms`: tells a job's status by its id, cancels it, or waits for jobs to end."""
     PurgeQueue: _aio.UnaryUnaryMultiCallable[_client_pb2.QueuePartition, _client_pb2.PurgeQueueResponse]  # type: ignore[assignment]
     """Drops all messages that are ready or wait for a retry."""
+    ResumeQueue: _aio.UnaryUnaryMultiCallable[_client_pb2.ResumeQueueRequest, _client_pb2.ResumeQueueResponse]  # type: ignore[assignment]
+    """Ends the pauses that workers have asked for. Call it for each partition."""
     RedriveQueue: _aio.UnaryUnaryMultiCallable[_client_pb2.RedriveQueueRequest, _client_pb2.RedriveQueueResponse]  # type: ignore[assignment]
     """Moves one batch of dead letters back. Goes to the leader of a partition of the dead-letter queue."""
 
@@ -739,6 +743,14 @@ class QueuesServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_client_pb2.PurgeQueueResponse, _abc.Awaitable[_client_pb2.PurgeQueueResponse]]:
         """Drops all messages that are ready or wait for a retry."""
+
+    @_abc_1.abstractmethod
+    def ResumeQueue(
+        self,
+        request: _client_pb2.ResumeQueueRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.ResumeQueueResponse, _abc.Awaitable[_client_pb2.ResumeQueueResponse]]:
+        """Ends the pauses that workers have asked for. Call it for each partition."""
 
     @_abc_1.abstractmethod
     def RedriveQueue(

@@ -1,6 +1,7 @@
 """`quorumlog queue`: creates, inspects and empties work queues."""
 
 import argparse
+import os
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
@@ -33,6 +34,7 @@ from quorumlog.cli.queue_names import add_vhost
 from quorumlog.cli.queues.messages import add_message_commands, report
 from quorumlog.common.mqtt_shares import is_share_queue
 from quorumlog.common.queues.backoff import retry_seconds
+from quorumlog.common.queues.key_hashes import hash_of_key
 from quorumlog.common.text import printable
 from quorumlog.common.units import in_words
 from quorumlog.core.queues.setting_kinds import SWITCH, TAGS
@@ -42,7 +44,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.names import EARLIEST_LOCAL
 from quorumlog.sync import Client
 from quorumlog.tools.operations.queue_counts import describe_queue, list_queues
-from quorumlog.tools.operations.queues import alter_queue, create_queue, delete_queue
+from quorumlog.tools.operations.queues import alter_queue, create_queue, delete_queue, resume_queue
 
 
 def queue(parser: argparse.ArgumentParser) -> None:
@@ -102,6 +104,8 @@ def queue(parser: argparse.ArgumentParser) -> None:
     add("list", _list, "list queues with their counts")
     add("describe", _describe, "show the counts and settings of a queue")
     add_message_commands(add)
+    resume = add("resume", _resume, "end the pauses that workers have asked for")
+    resume.add_argument("-k", "--key", type=os.fsencode, help="only the pause of this key")
     delete = add("delete", _delete, "delete a queue with its messages")
     delete.add_argument("--if-exists", action="store_true", help="succeed if there is no such queue")
     add_guard(delete)
@@ -165,6 +169,12 @@ def _alter(client: Client, arguments: argparse.Namespace) -> None:
         )
     else:
         report(arguments, asdict(info), f"altered queue {arguments.name}{_expiry(info)}")
+
+
+def _resume(client: Client, arguments: argparse.Namespace) -> None:
+    key_hash = None if arguments.key is None else hash_of_key(arguments.key)
+    ended = perform(client, arguments, resume_queue, arguments.name, arguments.vhost, key_hash).value
+    report(arguments, {"ended": ended}, f"pauses ended in queue {arguments.name}: {ended}")
 
 
 def _expiry(info: QueueInfo) -> str:

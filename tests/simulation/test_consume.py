@@ -69,6 +69,22 @@ def test_a_failing_message_backs_off_and_blocks_only_its_key():
     assert reader.wait(7)[-1].message.value == b"a2"
 
 
+@pytest.mark.parametrize(("pause", "meanwhile"), [(mp.PAUSE_KEY, [b"b", b"b"]), (mp.PAUSE_QUEUE, [])])
+def test_a_release_pauses_all_partitions_and_what_waits_in_the_node(pause, meanwhile):
+    world = with_topic(partitions=2)
+    store(world, b"a", key=b"a")
+    reader = Reader(world, world.nodes[1], max_unacked=1)
+    (first,) = reader.wait(1)
+    for partition in range(2):
+        store(world, b"a", key=b"a", partition=partition)
+        store(world, b"b", key=b"b", partition=partition)
+    reader._handler_seconds = 0.01
+    reader.send(release=[mp.Release(ack_id=first.ack_id, delay_ms=3000, pause=pause)])
+    world.run(2.9)
+    assert reader.values[1:] == meanwhile
+    assert {one.attempt for one in reader.wait(6, seconds=1)} == {1}
+
+
 @pytest.mark.parametrize("limit", [{"max_attempts": 3}, {"ttl_ms": 1000}])
 def test_a_group_drops_messages_only_if_that_is_asked_for(limit):
     world = with_topic()

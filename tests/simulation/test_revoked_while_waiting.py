@@ -35,6 +35,7 @@ ACTS_AT_ONCE = """
     init_cluster recover transfer_leadership close_connection import_log locate_partition monitor check_health
     describe_node_configs alter_node_configs describe_group_configs find_coordinator find_transaction_coordinator
     init_transactions end_transaction settle cancel_job purge_queue resolve join_group sync_group heartbeat leave_group
+    resume_queue
 """
 """On their leader, these act as soon as they are checked. A write that waits for its commit is not taken back."""
 FURTHER_CHECKS = "describe_exchange consume_exchange handle_any_timer route_to_any_topic alter_queue_tags share_session"

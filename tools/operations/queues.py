@@ -1,4 +1,4 @@
-"""Creates, alters and deletes queues. A name is looked up as in `find_queue`."""
+"""Creates, alters, resumes and deletes queues. A name is looked up as in `find_queue`."""
 
 from dataclasses import dataclass
 from typing import Any
@@ -8,7 +8,7 @@ from quorumlog.aio.client import Client
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.managing import losses
 from quorumlog.aio.queueing.names import find_queue, is_work_queue, stored_as
-from quorumlog.aio.queueing.queue_calls import list_queues
+from quorumlog.aio.queueing.queue_calls import RemoteQueue, list_queues
 from quorumlog.core.arguments import require_queue_name
 from quorumlog.core.queues.settings import QueueChanges, QueueInfo
 from quorumlog.core.refusals import needing
@@ -71,6 +71,26 @@ async def _with_stored_target(
         return settings
     found = await client.activity.queues(target, vhost=queue.vhost if queue else "/", timeout=guard.timeout)
     return settings | {"dead_letters": stored_as(next(iter(found), None), target)}
+
+
+async def resume_queue(
+    client: Client, guard: Guard, name: str, vhost: str | None, key_hash: int | None = None
+) -> Result[int]:
+    """End the pauses that workers have asked for, or that of one `QueuePause.key_hash`. The value counts them.
+
+    It has no dry run.
+    """
+    assert not guard.dry_run
+    deadline = Deadline(guard.timeout)
+    stored = stored_as(await find_queue(client.activity, name, vhost, guard.timeout), name)
+    with needing("alter-configs"):
+        found = await RemoteQueue.find(client._cluster, stored, deadline)
+        ended = await found.resume(key_hash, deadline)
+    policy = found.queue.policy
+    if policy.HasField("max_running") and not policy.max_running:
+        warning = f"queue {name!r} still delivers nothing, because its max_running is 0; alter that to go on"
+        return Result(ended, warnings=[warning])
+    return Result(ended)
 
 
 async def delete_queue(

@@ -74,6 +74,16 @@ class RemoteQueue:
         source.spare_retrying = spare_retrying
         return (await self._ask(partition, lambda to, t: to.queues.PurgeQueue(source, timeout=t), deadline)).purged
 
+    async def resume(self, key_hash: int | None, deadline: Deadline) -> int:
+        """End the pause of one key, or all with None, and return how many have ended."""
+
+        async def one(partition: int) -> pb.ResumeQueueResponse:
+            request = pb.ResumeQueueRequest(source=self.source(partition), key_hash=key_hash)
+            return await self._ask(partition, lambda to, t: to.queues.ResumeQueue(request, timeout=t), deadline)
+
+        responses = await asyncio.gather(*map(one, range(self.partitions)))
+        return len({ended for response in responses for ended in response.key_hashes})
+
     async def receive(self, partition: int, count: int, deadline: Deadline) -> pb.Deliveries:
         """Lease messages that are ready."""
         request = pb.ReceiveRequest(source=self.source(partition), max_messages=count)

@@ -147,21 +147,22 @@ class Pauses:
         if (pause := self.by_key.get(key_hash_of(record))) is None:
             return False
         message.not_before_ms = pause.ends_ms
+        message.waits_for_pause = True
+        self._table.rewrite(message)
         self._table.enqueue(message)
         self._wake((pause.ends_ms - self._clock.earlier_wall_ms()) / 1000)
         return True
 
-    def end_all(self) -> None:
-        """End the pauses now, and the delays that would have ended with them."""
-        if not self.by_key:
-            return
-        ends = {pause.ends_ms for pause in self.by_key.values()}
-        for message in list(self._table.open.values()):
-            if message.status is Status.DELAYED and message.not_before_ms in ends:
+    def resume(self, key: int | None) -> list[int]:
+        """End the pause of a key, or all with None, and return the keys whose pause has ended."""
+        ended = [one for one in self.by_key if key in (None, one)]
+        for one in ended:
+            self._end(one)
+        # Not every message knows its key. Those of the other pauses are held back again when their turn comes.
+        for message in list(self._table.open.values()) if ended else ():
+            if message.waits_for_pause and message.status is Status.DELAYED:
                 self._table.retry(message, 0)
-        for key in list(self.by_key):
-            self._end(key)
-        self._table.after_commit.append(ignore)  # as in `add`
+        return ended
 
     def _end(self, key: int) -> None:
         del self.by_key[key]

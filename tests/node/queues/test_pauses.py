@@ -103,15 +103,22 @@ def test_a_worker_that_comes_back_hears_of_the_pauses_that_it_has_missed():
 
 
 @pytest.mark.parametrize("policy", KINDS[:2])
-def test_an_operator_ends_pauses_by_stopping_and_resuming_the_queue(policy):
-    queue = paused(**policy)
-    queue.send(b"second", key=b"a")
-    queue.alter(max_running=5)
+def test_resuming_ends_pauses_and_their_delays_but_no_other_delay(policy):
+    queue = Attached(**policy)
+    for value in (b"a1", b"a2", b"b1", b"c1"):
+        queue.send(value, key=value[:1])
+    for value in [queue.receive(1)[0] for _ in range(4)]:
+        queue.settle(value, "POSTPONE", delay_ms=60_000, pause=None if value == b"c1" else "PAUSE_KEY")
+        queue.run(1)
+    queue.send(b"a3", key=b"a")
     assert drain(queue) == []
-    queue.alter(max_running=0)
-    queue.alter(max_running=None)
+    queue.run(2)
+    queue.fail_over()
+    assert queue.call(calls.resume, pb.ResumeQueueRequest(key_hash=hash_of_key(b"a"))).key_hashes == [hash_of_key(b"a")]
+    assert drain(queue) == [b"a1", b"a2", b"a3"]
+    assert len(queue.call(calls.resume, pb.ResumeQueueRequest()).key_hashes) == 1
     assert not queue.log.state.pauses
-    assert drain(queue) == [b"first", b"second"]
+    assert drain(queue) == [b"b1"]
 
 
 def test_beyond_the_limit_of_paused_keys_the_queue_pauses(monkeypatch):

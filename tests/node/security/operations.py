@@ -93,6 +93,7 @@ GRPC = {
     "WatchQueue": ({"queue": "on-t"}, "read topic on-t", "read topic t"),
     "DescribeQueue": (Q, "describe topic q"),
     "PurgeQueue": (Q, "read topic q", "delete topic q"),
+    "ResumeQueue": ({"source": Q}, "alter-configs topic q"),
     "RedriveQueue": (Q | {"to": "t"}, "read topic q", "read topic q.dead", "write topic t"),
     "Resolve": (T | {"delete_schedule": "s"}, "write topic t"),
     "ListDelayed": (T, "describe topic t"),
