@@ -1,5 +1,6 @@
 """Enqueues tasks and reads their results. It uses only the database."""
 
+import inspect
 import re
 import secrets
 from collections.abc import Iterator, Mapping, Sequence
@@ -11,7 +12,7 @@ from django.core import checks
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.tasks.backends.base import BaseTaskBackend
 from django.tasks.base import TASK_MAX_PRIORITY, TASK_MIN_PRIORITY, Task, TaskResult
-from django.tasks.exceptions import InvalidTaskBackend, TaskResultDoesNotExist
+from django.tasks.exceptions import InvalidTask, InvalidTaskBackend, TaskResultDoesNotExist
 from django.tasks.signals import task_enqueued
 from django.utils import timezone
 from django.utils.json import normalize_json
@@ -28,9 +29,9 @@ from quorumlog.util.clock import wall_seconds
 from quorumlog.util.durations import period_seconds
 
 _OUTBOX = Outbox(value_codec=JSON)
-_ALTERABLE = QueueChanges.__annotations__.keys() - {"tags", "coalesce"}  # tasks have neither tags nor keys
+_ALTERABLE = QueueChanges.__annotations__.keys() - {"tags", "coalesce"}  # tasks have no tags, and no order by key
 _AT_CREATION = {"partitions", "replicas", "configs"}
-_OPTIONS = {"name", "database", "keep_results", "keep_sent", *_ALTERABLE, *_AT_CREATION}
+_OPTIONS = {"name", "database", "keep_results", "keep_sent", "key_argument", *_ALTERABLE, *_AT_CREATION}
 
 
 class Backend(BaseTaskBackend):
@@ -50,6 +51,12 @@ class Backend(BaseTaskBackend):
             )
         if "name" not in options:
             raise InvalidTaskBackend(f"{where} needs a 'name', such as 'shop': its queues are called NAME.QUEUE")
+        self._key_argument: str | None = options.get("key_argument")
+        has_key = isinstance(self._key_argument, str) and self._key_argument.isidentifier()
+        if not has_key and (self._key_argument is not None or options.get("fair_by")):
+            raise InvalidTaskBackend(
+                f"{where} needs the name of the tasks' argument that holds their key, as in 'key_argument': 'tenant_id'"
+            )
         self.database: str = options.get("database", DEFAULT_DB_ALIAS)
         self.max_attempts: int | None = options["max_attempts"]
         self._settings: Any = {name: options[name] for name in options.keys() & _ALTERABLE}
@@ -100,11 +107,29 @@ class Backend(BaseTaskBackend):
             connections[self.database],
             self.queue_of(stored.queue_name),
             {"task": stored.task_path, "id": stored.id, "backend": self.alias},
+            key=self._key_of(stored),
             # As a header it is not checked, so a queue without priorities takes the tasks that ask for none.
             headers={PRIORITY: str(priority)},
             priority=priority if stored.priority else None,
             at=stored.run_after,
         )
+
+    def _key_of(self, stored: Any) -> str | None:
+        """The value of a task's `key_argument`, if it has one. Raises InvalidRequest."""
+        if (name := self._key_argument) is None:
+            return None
+        try:
+            task = stored.load_task()
+            context = [None] if task.takes_context else []
+            bound = inspect.signature(task.func).bind(*context, *stored.args, **stored.kwargs)
+        except ImportError, InvalidTask, TypeError:
+            return None  # its attempts will fail, and record why
+        bound.apply_defaults()
+        value = stored.kwargs.get(name, bound.arguments.get(name))
+        if value is not None and not isinstance(value, str | int):
+            message = f"argument {name!r} of {stored.task_path} is its key, but is a {type(value).__name__}"
+            raise InvalidRequest(message, hint="pass a string, a whole number or None")
+        return None if value is None else str(value)
 
     @override
     def get_result(self, result_id: object) -> TaskResult:

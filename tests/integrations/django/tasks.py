@@ -59,6 +59,11 @@ def act(context, *steps):
     return step
 
 
+@task(takes_context=True)
+def report(context, tenant="public"):
+    return tenant
+
+
 @task
 def wait_and_write(path, alias):
     while not Path(path).exists():

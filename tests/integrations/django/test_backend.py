@@ -383,8 +383,29 @@ def test_changed_options_reach_the_queue_but_do_not_resume_it(client):
         client.queues.alter(queue.name, max_running=0)
 
 
+def test_an_argument_of_a_task_is_its_key_in_a_fair_queue(tasks):
+    options = {"name": "fair", "fair_by": "key", "key_argument": "tenant"}
+    backend = Backend("default", {"OPTIONS": options})
+    with transaction.atomic(), connections["default"].cursor() as cursor:
+        backend.enqueue(tasks.report, [7], {})
+        backend.enqueue(tasks.report, [], {"tenant": "acme"})
+        backend.enqueue(tasks.report, [], {})
+        backend.enqueue(tasks.echo, [], {"tenant": 8})
+        backend.enqueue(tasks.echo, [9], {})
+        with pytest.raises(InvalidRequest, match="tenant"):
+            backend.enqueue(tasks.report, [{"id": 7}], {})
+        cursor.execute("select key from quorumlog_outbox where topic = 'fair.default' order by number")
+        assert [key for (key,) in cursor.fetchall()] == [b"7", b"acme", b"public", b"8", None]
+        transaction.set_rollback(True)
+
+
 def test_mistakes_in_the_settings_are_named(monkeypatch):
-    for options, named in [({}, "name"), ({"retries": 1}, "retries"), ({"name": "a", "lease": "soon"}, "lease")]:
+    for options, named in [
+        ({}, "name"),
+        ({"retries": 1}, "retries"),
+        ({"name": "a", "lease": "soon"}, "lease"),
+        ({"name": "a", "fair_by": "key"}, "key_argument"),
+    ]:
         with pytest.raises(InvalidTaskBackend, match=named):
             Backend("default", {"OPTIONS": options})
     with pytest.raises(CommandError, match="typo"):
