@@ -127,6 +127,9 @@ def _add_settings(parser: argparse.ArgumentParser) -> None:
 
 def _settings(arguments: argparse.Namespace) -> QueueChanges:
     settings = {name: value for name, value in vars(arguments).items() if name in SETTING_NAMES}
+    for setting in SETTINGS:
+        if settings.get(setting.name) in setting.kind.choices:  # argparse has checked its text, but not parsed it
+            settings[setting.name] = setting.parse(settings[setting.name])
     if arguments.tag is not None:
         settings["tags"] = arguments.tag
     return cast("QueueChanges", settings)

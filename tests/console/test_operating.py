@@ -181,13 +181,16 @@ def test_a_page_of_long_names_stays_small(channel, http):
 @pytest.mark.sweep(quick=0)
 def test_edit_a_queue_and_take_single_dead_letters(browser, visit, client, http, cli):
     visit("/queues")
-    browser.submit("Create queue", name="mail", max_length="9", max_running="0")
+    browser.submit("Create queue", name="mail", max_length="9", max_running="0", fair_by="key", max_running_per_key="2")
     browser.find(".notice", "paused")
-    browser.submit("Edit", lease="2m", max_length="none", max_running="none", rate="90/s")
+    assert client.queues.describe("mail").max_running_per_key == 2
+    unfair = {"fair_by": "none", "max_running_per_key": "none"}
+    browser.submit("Edit", lease="2m", max_length="none", max_running="none", rate="90/s", **unfair)
     browser.confirm()
     browser.find("td", "90/s")
     browser.find("td", "2 min")
     assert client.queues.describe("mail").max_length is None
+    assert client.queues.describe("mail").fair_by is None
     with client.worker("mail") as worker:
         for number, value in enumerate("abcd", 1):
             http("POST /api/topics/mail/records", {"value": value})

@@ -70,6 +70,16 @@ def test_work_names_the_virtual_host_that_has_the_queue(run, client, name):
     assert "'shop'" in run(f"work {name} -- cat", code=1)
 
 
+def test_fairness_is_switched_off_together_with_its_limit(run, client):
+    run("queue create tenants --fair-by key --max-running-per-key 3")
+    assert client.queues.describe("tenants").max_running_per_key == 3
+    assert "--max-running-per-key none" in run("queue alter tenants --fair-by none", code=1)
+    run("queue alter tenants --fair-by none --max-running-per-key none")
+    assert client.queues.describe("tenants").fair_by is None
+    run("queue delete tenants")
+    run("queue delete tenants.dead")
+
+
 def test_a_following_queue_with_new_tags_and_leases_of_other_lengths(run, client):
     client.topics.create("events", partitions=1)
     run("queue create recent --topic events --follow-retention --tag a --dead-letters none")
