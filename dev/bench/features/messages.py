@@ -7,6 +7,7 @@ import string
 import uuid
 from functools import cache
 from itertools import cycle, islice
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 DISTINCT = 60_000
@@ -50,6 +51,12 @@ def _all() -> list[Message]:
 def messages(count: int) -> list[Message]:
     """Return the same messages at every call. Their values have 150 B to 4 kB, and 350 B on average."""
     return list(islice(cycle(_all()), count))
+
+
+def tenant_messages(count: int) -> list[Message]:
+    """Return messages whose key is their tenant, in one burst for each."""
+    keyed = (message._replace(key=message.headers["tenant"]) for message in messages(count))
+    return sorted(keyed, key=attrgetter("key"))
 
 
 def large_messages(count: int) -> list[Message]:

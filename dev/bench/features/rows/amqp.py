@@ -5,7 +5,7 @@ from itertools import cycle, islice
 import pika
 
 from dev.bench.compare.job import HOST
-from dev.bench.features.messages import TENANTS, large_messages, messages
+from dev.bench.features.messages import TENANTS, large_messages, messages, tenant_messages
 from dev.bench.features.row import row
 
 
@@ -52,9 +52,11 @@ def by_headers(site, size, bindings):
     publish(site, size, "headers", [("", {"x-match": "all", **one}) for one in wanted])
 
 
-def consume(site, size, made=messages, *, stream=False):
+def consume(site, size, made=messages, *, stream=False, fair=False):
     channel = channel_of(site)
     queue = declare(site, channel, **({"x-queue-type": "stream"} if stream else {}))
+    if fair:
+        site.client.queues.alter(queue, fair_by="key")
     send(channel, made(size), "", lambda _: queue)
     with site.meter(size):
         if stream:
@@ -64,6 +66,10 @@ def consume(site, size, made=messages, *, stream=False):
         channel.cancel()
     if not stream:
         site.check_acked(queue, size)
+
+
+def with_key_header(count):
+    return [one._replace(headers={**one.headers, "ql-key": one.key}) for one in tenant_messages(count)]
 
 
 def confirm_each(site, size):
@@ -100,6 +106,7 @@ ROWS = [
         queues=10,
     ),
     row("amqp.consume", "job", 1000, consume),
+    row("amqp.consume-fair", "job", 1000, consume, made=with_key_header, fair=True),
     row("amqp.consume-stream", "job", 1000, consume, stream=True),
     row("amqp.consume-100kB", "consume 100kB", 50, consume, made=large_messages),
 ]

@@ -7,7 +7,7 @@ from datetime import timedelta
 from itertools import count, islice
 
 import quorumlog.aio
-from dev.bench.features.messages import large_messages, messages
+from dev.bench.features.messages import large_messages, messages, tenant_messages
 from dev.bench.features.row import job, row
 from dev.bench.features.site import TUNED_PREFETCH, WAIT_SECONDS
 from tests.harness.waiting import until
@@ -15,8 +15,8 @@ from tests.harness.waiting import until
 TAKEN = 5000
 
 
-def run(site, size, *, made=messages, ordered_by=None, **options):
-    queue = site.send(site.queue(ordered_by=ordered_by), made(size))
+def run(site, size, *, made=messages, ordered_by=None, fair_by=None, **options):
+    queue = site.send(site.queue(ordered_by=ordered_by, fair_by=fair_by), made(size))
     with site.meter(size):
         site.run(queue, size, **options)
     site.check_acked(queue, size)
@@ -102,9 +102,12 @@ ROWS = [
     row("queues.run-concurrency-8", "job", 1000, run, concurrency=8),
     row("queues.run-asyncio", "job", 1000, run_with_asyncio),
     row("queues.run-ordered", "job", 1000, run, ordered_by="key"),
+    row("queues.run-fair", "job", 1000, run, made=tenant_messages, fair_by="key"),
     row("queues.run-100kB", "consume 100kB", 50, run, made=large_messages),
     row("queues.iterate", "job", 1000, iterate),
     row("queues.ordered-256-keys", "job", 1000, with_few_keys),
+    row("queues.fair", "job", 1000, job, made=tenant_messages, fair_by="key"),
+    row("queues.fair-4-per-key", "job", 1000, job, made=tenant_messages, fair_by="key", max_running_per_key=4),
     row("queues.ttl", "job", 1000, job, each=lambda: {"ttl": timedelta(seconds=random.uniform(600, 6000))}),
     row("queues.10-priorities", "job", TAKEN, with_priorities, levels=10),
     row("queues.100-priorities", "job", TAKEN, with_priorities, levels=100),
