@@ -15,7 +15,7 @@ from typing import Final
 
 MODEST_PREFETCH_MAX: Final = 100
 """A consumer that asks for at most this many messages gets what it asks for."""
-AHEAD_MIN: Final = 16
+AHEAD_MIN: Final = 8
 RESERVE_SECONDS: Final = 0.05
 """A client gets this much work in advance, because a round trip would cost more than a quick job."""
 STEP_SECONDS: Final = 0.5

@@ -103,7 +103,7 @@ def test_a_late_key_overtakes_whatever_prefetch_a_consumer_asks_for(prefetch, is
     publish(writer, 1, 300)
     assert work_in_order(reader, 1, 10, 0.1) < 2 * AHEAD_MIN
     publish(writer, 2, 3)
-    work_in_order(reader, 11, 2 * AHEAD_MIN, 0.03)
+    work_in_order(reader, 11, 2 * AHEAD_MIN, 0.1)
     assert reader.bodies(0)[: 10 + 2 * AHEAD_MIN].count(b"2") == 3
     assert not any(redelivered for _, redelivered, _ in reader.deliveries)
     alter(world, fair_by_key=False)
@@ -111,16 +111,17 @@ def test_a_late_key_overtakes_whatever_prefetch_a_consumer_asks_for(prefetch, is
     assert len(reader.deliveries) == 303
 
 
-def test_a_consumer_that_acks_only_at_the_end_gets_everything_and_one_without_acks_is_refused():
+def test_a_consumer_that_acks_in_batches_waits_only_for_its_first_and_one_without_acks_is_refused():
     world, writer, reader = with_queue()
     alter(world, fair_by_key=True)
-    publish(writer, "a", 100)
+    publish(writer, "a", 150)
     assert writer.call(*basic_consume("t", b"c", no_ack=True)).reply_code == 406
     reader.consume()
-    reader.bodies(100)
-    reader.send(*basic_ack(100, multiple=True))
-    world.run(0.5)
-    assert stats(world).totals["acked"] == 100
+    reader.bodies(50)
+    for last in 50, 100:
+        reader.send(*basic_ack(last, multiple=True))
+        world.run(0.3)
+        assert len(reader.deliveries) >= last + 50
 
 
 def test_celery_tasks_wait_for_their_time_in_the_queue_and_not_within_the_limit_of_their_key():

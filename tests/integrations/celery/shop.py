@@ -113,6 +113,10 @@ def grow(self, name, depth):
     return name
 
 
+def retry_later(self):
+    raise self.retry(countdown=3600)
+
+
 def close_order(parts, order):
     with closing(connect()) as db, db:
         db.execute("insert into closings values (?)", [order])
@@ -126,7 +130,7 @@ def create_app(broker, backend, **settings):
     app.conf.update(result_chord_retry_interval=0.1, **settings)
     for function in add, total, repeat, note, crash, lengths, echo, close_order:
         app.task(function, name=function.__name__, shared=False, lazy=False)
-    for function in report, book, grow, send_two_chords, add_one:
+    for function in report, book, grow, retry_later, send_two_chords, add_one:
         app.task(function, name=function.__name__, bind=True, shared=False, lazy=False)
     app.task(echo, name="ignored", ignore_result=True, shared=False, lazy=False)
     return app
