@@ -9575,26 +9575,83 @@ class DescribeSecurityRequest(_message.Message):
     WITH_CREDENTIALS_FIELD_NUMBER: _builtins.int
     SALTS_OF_FIELD_NUMBER: _builtins.int
     ROUTES_OF_FIELD_NUMBER: _builtins.int
+    STOPPED_BY_FIELD_NUMBER: _builtins.int
     with_credentials: _builtins.bool
     """with salts and keys; for administrators"""
     salts_of: _builtins.str
     """instead: only this user, with salts but no keys; for whoever may set its password"""
     routes_of: _builtins.str
     """instead: the routes that this user has set up"""
+    @_builtins.property
+    def stopped_by(self) -> Global___PlannedChange:
+        """instead, as `routes`: the routes and schedules that this would suspend"""
+
     def __init__(
         self,
         *,
         with_credentials: _builtins.bool = ...,
         salts_of: _builtins.str = ...,
         routes_of: _builtins.str = ...,
+        stopped_by: Global___PlannedChange | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["stopped_by", b"stopped_by"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["routes_of", b"routes_of", "salts_of", b"salts_of", "with_credentials", b"with_credentials"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["routes_of", b"routes_of", "salts_of", b"salts_of", "stopped_by", b"stopped_by", "with_credentials", b"with_credentials"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DescribeSecurityRequest: _TypeAlias = DescribeSecurityRequest  # noqa: Y015
+
+@_typing.final
+class PlannedChange(_message.Message):
+    """A change of permissions that is not made."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class OwnedSchedule(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        NAME_FIELD_NUMBER: _builtins.int
+        TOPIC_FIELD_NUMBER: _builtins.int
+        OWNER_FIELD_NUMBER: _builtins.int
+        name: _builtins.str
+        topic: _builtins.str
+        owner: _builtins.str
+        def __init__(
+            self,
+            *,
+            name: _builtins.str = ...,
+            topic: _builtins.str = ...,
+            owner: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "owner", b"owner", "topic", b"topic"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    CHANGE_FIELD_NUMBER: _builtins.int
+    SCHEDULES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def change(self) -> Global___AlterSecurityRequest: ...
+    @_builtins.property
+    def schedules(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlannedChange.OwnedSchedule]:
+        """those to check, since no node knows them all"""
+
+    def __init__(
+        self,
+        *,
+        change: Global___AlterSecurityRequest | None = ...,
+        schedules: _abc.Iterable[Global___PlannedChange.OwnedSchedule] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["change", b"change"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "schedules", b"schedules"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PlannedChange: _TypeAlias = PlannedChange  # noqa: Y015
 
 @_typing.final
 class DescribeSecurityResponse(_message.Message):
@@ -9607,7 +9664,7 @@ class DescribeSecurityResponse(_message.Message):
     def error(self) -> Global___Error: ...
     @_builtins.property
     def state(self) -> Global___SecuritySettings:
-        """absent in the answer to routes_of, which nodes of 0.8 ignore"""
+        """absent in the answer to routes_of and stopped_by, which nodes of 0.8 ignore"""
 
     @_builtins.property
     def routes(self) -> _containers.RepeatedCompositeFieldContainer[Global___UserRoute]: ...

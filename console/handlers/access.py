@@ -100,9 +100,11 @@ def _acls(arguments: Arguments) -> list[Acl]:
 
 async def add_acls(account: Account, arguments: Arguments) -> Json:
     """Add an ACL, or those of a role."""
-    result = await security.add_acls(account.client, guard_of(arguments), _acls(arguments))
+    guard = guard_of(arguments)
+    result = await security.add_acls(account.client, guard, _acls(arguments))
     changes = [acl._asdict() for acl in result.value.acls]
-    return {"changed": result.value.changed, "changes": changes} | warnings_json(result)
+    effects = {"effects": result.warnings} if guard.dry_run else {}
+    return {"changed": result.value.changed, "changes": changes} | effects | warnings_json(result)
 
 
 async def remove_acls(account: Account, arguments: Arguments) -> Json:
@@ -110,7 +112,14 @@ async def remove_acls(account: Account, arguments: Arguments) -> Json:
     guard = guard_of(arguments)
     result = await security.remove_acls(account.client, guard, _acls(arguments))
     if guard.dry_run:
-        return {"changed": False, "dry_run": True, "changes": [acl._asdict() for acl in result.value.acls]}
+        changes = [acl._asdict() for acl in result.value.acls]
+        return {
+            "changed": False,
+            "dry_run": True,
+            "found": bool(changes),
+            "changes": changes,
+            "effects": result.warnings,
+        }
     return {"changed": result.value.changed} | warnings_json(result)
 
 

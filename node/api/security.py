@@ -8,7 +8,7 @@ from typing import Final
 
 from quorumlog.common.acls import WILDCARD, AmqpResource, acl_from_wire
 from quorumlog.common.amqp.grants import as_dict, by_key
-from quorumlog.node.amqp.leavers_routes import routes_after
+from quorumlog.node.amqp.leavers_routes import routes_after, suspended_by
 from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import RECOVERY_LOGIN, RequestContext, RequestRejected
 from quorumlog.node.api.revocations import first_warnings, revocation_warnings
@@ -78,7 +78,7 @@ class SecurityApi:
     def describe(
         self, context: RequestContext, request: pb.DescribeSecurityRequest, reply: Reply[pb.DescribeSecurityResponse]
     ) -> None:
-        """All users and ACLs, or the salts or routes of one user."""
+        """All users and ACLs, the salts or routes of one user, or what a change would suspend."""
 
         async def answer_salts(broker: Broker) -> pb.DescribeSecurityResponse:
             access = self.api.access
@@ -90,6 +90,8 @@ class SecurityApi:
         async def answer(broker: Broker) -> pb.DescribeSecurityResponse:
             if request.routes_of:
                 return _routes_of(broker, request.routes_of)
+            if request.HasField("stopped_by"):
+                return _stopped_by(broker, request.stopped_by)
             if request.with_credentials:
                 self.api.access.check(context, "export_credentials")
             settings = broker.catalogue.security.settings()
@@ -191,8 +193,18 @@ class SecurityApi:
 
 def _routes_of(broker: Broker, user: str) -> pb.DescribeSecurityResponse:
     """Raises Refused if the user cannot be deleted."""
-    deletion = pb.AlterSecurityRequest(delete_users=[user])
-    change = decide(broker.catalogue.security, deletion, certificates=broker.config.takes_client_certificates)
+    change = _decided(broker, pb.AlterSecurityRequest(delete_users=[user]))
+    return pb.DescribeSecurityResponse(routes=routes_after(broker.catalogue, [user], change)[:ROUTES_SHOWN_MAX])
+
+
+def _stopped_by(broker: Broker, planned: pb.PlannedChange) -> pb.DescribeSecurityResponse:
+    """Raises Refused as the change would."""
+    stopped = suspended_by(broker.catalogue, _decided(broker, planned.change), planned.schedules)
+    return pb.DescribeSecurityResponse(routes=stopped[:ROUTES_SHOWN_MAX])
+
+
+def _decided(broker: Broker, request: pb.AlterSecurityRequest) -> ChangeSecurity:
+    change = decide(broker.catalogue.security, request, certificates=broker.config.takes_client_certificates)
     if isinstance(change, pb.Error):
         raise Refused(change)
-    return pb.DescribeSecurityResponse(routes=routes_after(broker.catalogue, [user], change)[:ROUTES_SHOWN_MAX])
+    return change

@@ -58,6 +58,9 @@ def _keep_changed_limits(plan: Plan, present: Present) -> None:
             plan.existing["limits"] += 1
         else:
             plan.imported["limits"] += 1
+            if old := present.limits.get(owner):
+                scope, name = owner
+                plan.warnings.append(f"the limit of {scope} {name!r} changes from {old:,} to {maximum or 'none'}")
 
 
 def _select(plan: Plan, document: Entry, vhost: str | None) -> dict[str, list[Entry]]:

@@ -51,6 +51,8 @@ class TopologyPlanner:
         if self.vhosts.get(name) == kind and not changed:
             self._plan.existing["vhosts"] += 1
         else:
+            if (old := self.vhosts.get(name, kind)) != kind:
+                self._plan.warnings.append(f"the default queue type of vhost {name!r} changes from {old} to {kind}")
             self.vhosts[name] = kind
             self._plan.add("vhosts", entry, {"name": name, "default_queue_type": kind, **changed})
 

@@ -15,7 +15,7 @@ from quorumlog.common.acls import (
     is_name,
     is_user_name,
 )
-from quorumlog.common.amqp.grants import Grant, GrantKey, by_key, key_of, to_wire
+from quorumlog.common.amqp.grants import Grant, GrantKey, as_dict, by_key, key_of, to_wire
 from quorumlog.common.amqp.patterns import PERMISSION_CHARACTERS_MAX, is_malformed, unsupported_syntax
 from quorumlog.common.oidc.names import is_sign_on_name
 from quorumlog.proto import client_pb2 as pb
@@ -106,6 +106,8 @@ class UserPlanner:
                 continue
             plan.imported[key.kind] += 1
             changed.append(grant)
+            if (old := self._present_grants.get(key)) is not None:
+                plan.warnings.append(_replacement(key, old, grant))
             if key.kind == "tags" and key.user not in with_login and is_user_name(key.user):
                 plan.security.users.add(name=key.user)
         plan.security.MergeFrom(pb.SecuritySettings(grants=to_wire(changed)))
@@ -242,3 +244,12 @@ def _acl(entry: Entry) -> Acl:
         if not valid:
             raise entry.invalid(key, "an ACL cannot have this value")
     return acl
+
+
+def _replacement(key: GrantKey, old: Grant, new: Grant) -> str:
+    before = as_dict(old)
+    changes = (
+        f"{name} from {before[name]!r} to {value!r}" for name, value in as_dict(new).items() if value != before[name]
+    )
+    place = f" in vhost {key.vhost!r}" if key.vhost else ""
+    return f"the {key.kind.replace('_', ' ')} of user {key.user!r}{place} are replaced: {', '.join(changes)}"

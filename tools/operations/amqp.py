@@ -1,7 +1,8 @@
 """AMQP's exchanges, policies and virtual hosts."""
 
 from collections.abc import Collection, Sequence
-from dataclasses import asdict, dataclass
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from math import inf
 from typing import Final
@@ -9,8 +10,11 @@ from typing import Final
 from quorumlog.aio.client import Client
 from quorumlog.aio.managing import losses
 from quorumlog.aio.managing.amqp import AmqpBinding, AmqpPolicy, AmqpQueue
+from quorumlog.aio.managing.security import describe_security
 from quorumlog.common.amqp.arguments import STREAM
-from quorumlog.errors import AmqpRefused, InvalidRequest, LimitExceeded
+from quorumlog.common.amqp.grants import by_key
+from quorumlog.common.text import first_few
+from quorumlog.errors import AmqpRefused, InvalidRequest, LimitExceeded, NotAuthorized
 from quorumlog.tools.definitions.plan import Plan
 from quorumlog.tools.operations.action import Guard, Result, check_losses
 from quorumlog.tools.operations.policy_remarks import policy_remarks
@@ -105,6 +109,11 @@ async def delete_vhost(client: Client, guard: Guard, name: str) -> Result[bool]:
     """Delete a virtual host that has no queues. The value says whether it existed."""
     preview = await check_losses(client, guard, losses.delete_vhost(name))
     existed = name in (await client.amqp.describe(timeout=guard.timeout)).vhosts
+    with suppress(NotAuthorized):
+        grants = by_key((await describe_security(client._cluster, guard.timeout)).grants)
+        if users := sorted({key.user for key in grants if key.vhost == name}):
+            text = f"RabbitMQ's permissions in it go too: those of {first_few(users)}."
+            preview = replace(preview, consequences=[text])
     if not guard.dry_run:
         await client.amqp.delete_vhost(name, timeout=guard.timeout)
     return Result(existed, preview)

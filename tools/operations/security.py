@@ -14,7 +14,7 @@ from quorumlog.errors import InvalidRequest, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.tools.operations.action import Guard, Result, check_shown
 from quorumlog.tools.operations.unknown_names import acl_remarks
-from quorumlog.tools.operations.user_activity import Running, running_as
+from quorumlog.tools.operations.user_activity import Running, running_as, suspension_warnings
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +105,9 @@ async def add_acls(client: Client, guard: Guard, acls: Sequence[Acl]) -> Result[
     """Add ACLs of one principal."""
     remarks = await acl_remarks(client, acls, guard.timeout)
     if guard.dry_run:
-        return Result(AclChange(acls, changed=False), warnings=remarks)
+        denies = security.acl_request(add=[acl for acl in acls if acl.deny])
+        stopped = await suspension_warnings(client, denies, guard.timeout) if denies.add_acls else []
+        return Result(AclChange(acls, changed=False), warnings=[*stopped, *remarks])
     response = await security.change_acls(client._cluster, guard.timeout, add=acls)
     return Result(AclChange(acls, response.changed), warnings=[*response.warnings, *remarks])
 
@@ -115,7 +117,10 @@ async def remove_acls(client: Client, guard: Guard, acls: Sequence[Acl]) -> Resu
     with needing("alter"):
         stored = sorted(set(acls).intersection(await client.acls.list(timeout=guard.timeout)))
     if guard.dry_run:
-        return Result(AclChange(stored, changed=False))
+        stopped = (
+            await suspension_warnings(client, security.acl_request(remove=stored), guard.timeout) if stored else []
+        )
+        return Result(AclChange(stored, changed=False), warnings=stopped)
     # All are named, so that one which was added since the listing goes too.
     response = await security.change_acls(client._cluster, guard.timeout, remove=acls)
     return Result(AclChange(stored, response.changed), warnings=list(response.warnings))
@@ -142,7 +147,8 @@ async def change_grants(
         raise InvalidRequest(f"user {user!r} does not exist", hint="see quorumlog user list", code="UNKNOWN_USER")
     request = make(before)
     if guard.dry_run:
-        return Result(GrantChange(before, request, changed=False))
+        stopped = await suspension_warnings(client, request, guard.timeout)
+        return Result(GrantChange(before, request, changed=False), warnings=stopped)
     response = await security.alter_security(client._cluster, request, guard.timeout)
     notes = [
         f"removed the ACL for {acl.operation} on {acl.resource_type} {acl.name + '*' * acl.prefixed!r}"

@@ -104,11 +104,19 @@ async def alter_topic(
     alter = partial(client.topics.alter, name, set=configs, reset=reset, timeout=guard.timeout)
     grow = partial(client.topics.add_partitions, name, timeout=guard.timeout)
     call = losses.alter_topic(name, configs, reset)
+    consequences = []
+    if partitions is not None and guard.dry_run:
+        present = len((await client._cluster.topic(name, guard.timeout)).leaders)
+        if partitions > present:
+            consequences.append(
+                f"Its partitions go from {present} to {partitions} for good, and most keys map to another."
+            )
     if partitions is not None and not configs and not reset:
-        return Result(await grow(total=partitions, validate_only=guard.dry_run), Preview(call, []))
+        grown = await grow(total=partitions, validate_only=guard.dry_run)
+        return Result(grown, Preview(call, [], consequences=consequences))
     if _SERVING_CONFIGS.intersection(reset):
         _check_serving_ends(await alter(validate_only=True))
-    preview = await check_losses(client, guard, call)
+    preview = replace(await check_losses(client, guard, call), consequences=consequences)
     if partitions is not None:
         await grow(total=partitions, validate_only=True)  # so that a bad count leaves the configs unchanged
     altered = await alter(expected=expected, validate_only=guard.dry_run)

@@ -1,4 +1,4 @@
-"""Finds what runs as a user, and says what deleting the user does to it."""
+"""Finds what runs as a user, and says what deleting the user, or changing permissions, does to it."""
 
 import asyncio
 from collections import Counter
@@ -6,8 +6,9 @@ from collections.abc import Awaitable
 from typing import Final, NamedTuple
 
 from quorumlog.aio.client import Client
-from quorumlog.aio.managing.security import routes_of
+from quorumlog.aio.managing.security import routes_of, stopped_by
 from quorumlog.errors import QuorumlogError
+from quorumlog.proto import client_pb2 as pb
 from quorumlog.tools.notation.text import counted
 from quorumlog.tools.operations.action import Result, Unknown
 
@@ -46,6 +47,21 @@ async def running_as(client: Client, user: str, timeout: float) -> Result[list[R
         attempt("MQTT sessions", _mqtt_sessions(client, user, seconds)),
     )
     return Result([one for some in found for one in some], unknown=unknown)
+
+
+async def suspension_warnings(client: Client, change: pb.AlterSecurityRequest, timeout: float) -> list[str]:
+    """Name the routes and schedules that would stop because their owners lose a permission, or what is not known."""
+    warnings = []
+    planned = pb.PlannedChange(change=change)
+    try:
+        for one in await client.schedules.list(timeout=min(timeout, SEARCH_SECONDS)):
+            if one.owner:
+                planned.schedules.add(name=one.name, topic=one.topic, owner=one.owner)
+    except QuorumlogError as error:
+        warnings.append(f"cannot tell which schedules this suspends: {error}")
+    if (stopped := await stopped_by(client._cluster, planned, timeout)) is None:
+        return ["cannot tell which routes and schedules this suspends, because a node of 0.8 has answered"]
+    return [one.text for one in stopped] + warnings
 
 
 async def _schedules(client: Client, user: str, timeout: float) -> list[Running]:

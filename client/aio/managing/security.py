@@ -58,8 +58,12 @@ async def change_acls(
     cluster: Cluster, timeout: Timeout, *, add: Iterable[Acl] = (), remove: Iterable[Acl] = ()
 ) -> pb.AlterSecurityResponse:
     """Add and remove ACLs. Returns the response, so that the CLI and the console can show its warnings."""
-    request = pb.AlterSecurityRequest(add_acls=_to_wire(add), remove_acls=_to_wire(remove))
-    return await alter_security(cluster, request, timeout)
+    return await alter_security(cluster, acl_request(add=add, remove=remove), timeout)
+
+
+def acl_request(*, add: Iterable[Acl] = (), remove: Iterable[Acl] = ()) -> pb.AlterSecurityRequest:
+    """Return the request of `change_acls`."""
+    return pb.AlterSecurityRequest(add_acls=_to_wire(add), remove_acls=_to_wire(remove))
 
 
 async def alter_security(
@@ -115,6 +119,17 @@ async def routes_of(cluster: Cluster, user: str, timeout: Timeout) -> Sequence[p
         message = "a node of 0.8 does not list them, and lets a deleted user's routes and schedules go on"
         raise from_wire(make_error(pb.UNSUPPORTED_VERSION, message, hint="upgrade the nodes, or delete those yourself"))
     return response.routes
+
+
+async def stopped_by(cluster: Cluster, planned: pb.PlannedChange, timeout: Timeout) -> Sequence[pb.UserRoute] | None:
+    """The routes and schedules that a change of permissions would suspend. None if the node cannot tell."""
+
+    async def call(connection: Connection, seconds: float) -> pb.DescribeSecurityResponse:
+        request = pb.DescribeSecurityRequest(stopped_by=planned)
+        return await connection.security.DescribeSecurity(request, timeout=seconds)
+
+    response = await cluster.ask_anyone(call, limit("timeout", timeout))
+    return None if response.HasField("state") else response.routes  # until 0.10
 
 
 async def _schedule_warnings(cluster: Cluster, owner: str) -> list[str]:

@@ -222,10 +222,14 @@ def test_deleting_a_user_shows_what_runs_as_that_user(site, amqp, client):
     client(leaver).schedules.put("nightly", f"{own}.ticks", b"v", cron="@yearly")
     console = Http(site.node(1).address("console_address"), f"admin:{PASSWORD}")
 
+    deny = {"principal": leaver, "operation": "write", "resource_type": "topic", "name": f"{own}*", "deny": True}
+    suspended = [one for one in console("POST /api/acls", deny | {"dry_run": True})["effects"] if "suspended" in one]
+    assert [("'nightly'" in one, f"exchange {own!r}" in one) for one in suspended] == [(True, False), (False, True)]
+
     preview = console(f"DELETE /api/users/{leaver}", {"dry_run": True})
     running = [(one["kind"], one["stops"]) for one in preview["running"]]
     assert running == [("schedule", True), ("route", True), ("route", False), ("connections", True)]
-    assert (len(preview["effects"]), preview["unknown"]) == (4, [])
+    assert (preview["effects"][-4:], preview["unknown"]) == ([one["text"] for one in preview["running"]], [])
     assert is_routed(amqp("admin"), own)
 
     assert console(f"DELETE /api/users/{leaver}")["running"][:3] == preview["running"][:3]

@@ -213,6 +213,31 @@ def test_an_archiver_that_has_caught_up_is_named_when_retention_could_overtake_i
             assert to_confirm(preview) == {("guarded", "quorumlog-archive-lake"): None}
             assert differences(preview, "t")["records are deleted"][0] == "never"
         await topics.alter_topic(client, GUARD, "t", configs={"max.message.bytes": "2MB"})
+        (growth,) = (await topics.alter_topic(client, DRY_RUN, "t", configs={}, partitions=3)).preview.consequences
+        assert "2 to 3" in growth
+
+    play(act, **LONE_AND_IDLE)
+
+
+def test_what_an_import_overwrites_and_what_goes_with_a_virtual_host_is_named():
+    async def act(scene):
+        client = scene.client
+
+        async def planned(kind, read, queues):
+            document = {
+                "vhosts": [{"name": "shop", "default_queue_type": kind, "limits": {"max-queues": queues}}],
+                "users": [{"name": "ann", "tags": []}],
+                "permissions": [{"user": "ann", "vhost": "shop", "configure": "", "write": "", "read": read}],
+            }
+            plan = await plan_import(client, parse(json.dumps(document).encode()), None, 10.0)
+            return replace(plan, is_unenforced=False)
+
+        first = await planned("classic", "^old", 10)
+        await carry_out(client, first, 10.0)
+        overwritten = " ".join(set((await planned("quorum", "^new", 20)).warnings) - set(first.warnings))
+        assert all(word in overwritten for word in ("classic", "quorum", "^old", "^new", "10", "20"))
+        (consequence,) = (await amqp.delete_vhost(client, DRY_RUN, "shop")).preview.consequences
+        assert "ann" in consequence
 
     play(act, **LONE_AND_IDLE)
 
