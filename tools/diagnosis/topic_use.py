@@ -120,7 +120,7 @@ async def _add_workers(use: TopicUse, client: Client, names: set[str], deadline:
     unanswered = set(names)
     with suppress(QuorumlogError):
         for queue in await client.activity.queues(timeout=deadline.left()):
-            name = amqp_resource(queue.vhost, queue.name)
+            name: str = amqp_resource(queue.vhost, queue.name)
             if name in names and (queue.consumers or queue.complete):
                 unanswered.discard(name)
                 if queue.consumers:

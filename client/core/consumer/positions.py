@@ -37,7 +37,7 @@ def to_start(option: str, given: Where, offsets: str = "") -> Start:
     return timestamp_ms(option, given)
 
 
-def period_ms(start: Start, before_ms: int) -> range:
+def period_ms(start: Start | None, before_ms: int) -> range:
     """Return the timestamps of the records that a read from `start` up to a time delivers."""
     return range(start if isinstance(start, int) else _EARLIEST_MS, before_ms)
 

@@ -72,6 +72,21 @@ def test_deleting_an_archived_topic_names_its_readers_and_the_files_that_stay(cl
     assert not list(tmp_path.rglob("*.parquet"))
 
 
+@pytest.fixture
+def newcomer(client, http, visit, browser):
+    """Logs in as a new user. One who has looked lately judges groups over 30 seconds, instead of 3."""
+    client.users.create("newcomer", "a long password")
+    http("POST /api/session", {"user": "newcomer", "password": "a long password"})
+    name, _, token = http.headers["set-cookie"].partition(";")[0].partition("=")
+    visit("/static/logo.svg")
+    browser.driver.add_cookie({"name": name, "value": token, "path": "/"})
+    yield
+    visit("/static/logo.svg")
+    browser.driver.delete_all_cookies()
+    client.users.delete("newcomer")
+
+
+@pytest.mark.usefixtures("newcomer")
 def test_a_hung_group_reads_stuck_and_a_limit_has_one_unit(client, visit, browser):
     client.topics.create("hung.orders")
     client.limits.set(prefix="hung.", stored_bytes=10_000)
