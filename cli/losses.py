@@ -55,7 +55,7 @@ def showing_refusal(arguments: argparse.Namespace) -> Iterator[None]:
 
 def _lines(shown: dict[str, Any]) -> list[str]:
     changes = [
-        f"change: {row['setting']} of {row['of']}, from {row['old'] or 'none'} to {row['new'] or 'none'}"
+        f"change {row['of']}: {row['setting']}: {row['old'] or 'none'} -> {row['new'] or 'none'}"
         for row in change_rows(shown)
     ]
     return [*(f"would {line}" for line in changes + loss_lines(shown)), *shown.get("consequences", ())]

@@ -97,7 +97,8 @@ def test_settings_without_effect_are_marked(cluster, browser, visit, client, htt
     browser.find(".remark", "--local")
     browser.fill("main", **{"configs:retention.ms": "1h\n"})
     browser.find("#consequence", "--local")
-    warned = run("topic", "alter", "lake", "-c", "retention.ms=30d", "-c", "segment.bytes=1GiB").stderr
+    alter = "topic", "alter", "lake", "-c", "retention.ms=30d", "-c", "segment.bytes=1GiB"
+    warned = run(*alter, "--confirm", json.loads(run(*alter, "--dry-run", "--output=json").stdout)["confirm"]).stderr
     assert "--local" in warned
     assert "segment.bytes has no effect" in warned
 

@@ -76,7 +76,9 @@ async def set_policy(
             f"this policy also applies to streams, such as {streams[0]!r}, and can change their retention; "
             "to leave them out, apply it to classic_queues or quorum_queues"
         )
-    return Result(PolicySet(created, [queue.name for queue in queues], exchanges), preview, warnings)
+    is_replaced = any(row.owner == Loss.POLICY for row in preview.losses)
+    notes = [f"this has replaced the earlier policy {policy.name!r}"] if is_replaced else []
+    return Result(PolicySet(created, [queue.name for queue in queues], exchanges), preview, warnings, notes)
 
 
 async def delete_exchange(client: Client, guard: Guard, vhost: str, name: str) -> Result[bool]:

@@ -29,7 +29,7 @@ def of_topic(name: str, before: Mapping[str, str], after: Mapping[str, str]) -> 
         side.values.update({key: CONFIGS[key].default for key in defaults})
         side.defaults.extend(defaults)
         if _deletion_rule(before) != _deletion_rule(after):
-            side.values["records are deleted"] = _deletion_rule(configs)
+            side.values["cleanup in effect"] = _deletion_rule(configs)
     return [row] if names else []
 
 
@@ -44,7 +44,7 @@ def _deletion_rule(configs: Mapping[str, str]) -> str:
         rules.append("beyond retention.bytes, even if unread")
     if config.compact:
         rules.append("when their key has a newer one")
-    return "; ".join(rules) or "never"
+    return f"records go {'; '.join(rules)}" if rules else "off"
 
 
 def of_work_queue(before: pb.Queue, after: pb.Queue) -> list[Loss]:

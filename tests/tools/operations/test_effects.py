@@ -211,7 +211,7 @@ def test_an_archiver_that_has_caught_up_is_named_when_retention_could_overtake_i
         ):
             preview = await refused(client, topics.alter_topic, "t", **{"configs": {}} | change)
             assert to_confirm(preview) == {("guarded", "quorumlog-archive-lake"): None}
-            assert differences(preview, "t")["records are deleted"][0] == "never"
+            assert differences(preview, "t")["cleanup in effect"][0] == "off"
         await topics.alter_topic(client, GUARD, "t", configs={"max.message.bytes": "2MB"})
         (growth,) = (await topics.alter_topic(client, DRY_RUN, "t", configs={}, partitions=3)).preview.consequences
         assert "2 to 3" in growth
