@@ -9,6 +9,8 @@ from quorumlog.chaos.sim.clients.amqp import load as amqp_load
 from quorumlog.chaos.sim.clients.amqp.commands import RandomCommands
 from quorumlog.chaos.sim.clients.compaction_load import CompactionLoad
 from quorumlog.chaos.sim.clients.copiers import CopierLoad
+from quorumlog.chaos.sim.clients.fair import checks as fair_checks
+from quorumlog.chaos.sim.clients.fair.load import FairLoad
 from quorumlog.chaos.sim.clients.jobs import load as job_load
 from quorumlog.chaos.sim.clients.kafka import share_load
 from quorumlog.chaos.sim.clients.kafka.classic_load import ClassicLoad
@@ -77,8 +79,13 @@ class RunWithOptions(Run):
         if options.jobs:
             # After a leap, a node overestimates its peers' wall clocks for a moment.
             steady_clocks = all(stroke.kind not in ("wall_jump", "clock_leap") for stroke in self.schedule)
-            yield job_load.JobLoad(world, metadata, self.swarm.replicas, steady_clocks=steady_clocks)
+            yield job_load.JobLoad(world, metadata, self.swarm.replicas, steady_clocks=steady_clocks, fair=options.fair)
             self.field.topics[job_load.QUEUE] = 1
+        if options.fair:
+            steady_clocks = all(stroke.kind != "wall_jump" for stroke in self.schedule)
+            yield (fair := FairLoad(world, metadata, self.swarm.replicas, steady_clocks=steady_clocks))
+            listeners.append(fair.checks.on_committed)
+            self.field.topics[fair_checks.QUEUE] = 1
         if options.kafka:
             yield ClassicLoad(self.load, metadata)
         if options.permissions:

@@ -75,6 +75,11 @@ MUST_HAPPEN: Final = (
     "prefetched_jobs_cancelled",
     "cancelled_jobs_acked",
     "jobs_forgotten",
+    "keys_at_their_limit",
+    "deliveries_beside_a_pause",
+    "turns_awaited",
+    "fairness_switched",
+    "fair_jobs_purged",
 )
 
 

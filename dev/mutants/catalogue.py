@@ -26,7 +26,7 @@ GENERAL: Final = CLUSTERS | {"random", "groups"}
 SIMULATED: Final = (
     *("R1", "R2", "R3", "R4", "R5", "R6", "R9", "R10", "R11", "R12", "R13", "R15", "R16", "R17", "R18", "R21", "R23"),
     *("D1", "D3", "D5", "L1", "L10", "L12", "L15"),
-    *("Q1", "Q2", "Q3", "Q4", "Q5", "Q8", "Q9", "Q10", "Q11"),
+    *("Q1", "Q2", "Q3", "Q4", "Q5", "Q8", "Q9", "Q10", "Q11", "Q13", "Q14", "Q15"),
     *("P1", "P2", "P3"),  # protocols: AMQP, Kafka, and their permissions
 )
 """Classes whose mutants one of `CLUSTERS` has to kill, each one of them, whatever else kills it."""

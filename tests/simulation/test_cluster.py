@@ -21,9 +21,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 SEEDS = 16
 SECONDS = 12.0
 ALL_OPTIONS_SEED = 18659
-"""It draws every option but `jobs` and every kind of fault, and is cheap: three nodes, slow ticks and one producer."""
+"""It draws every kind of fault, and each option that `upgrade` allows. It is cheap: three nodes and one producer."""
 JOBS_SEED = 164
 """It draws only `jobs`, which excludes `upgrade`."""
+FAIR_SEED = 891
+"""It draws only `fair` and `jobs`, and no clock jumps, so that workers ask for pauses."""
 
 
 @pytest.mark.sweep(quick=0)  # CI runs `make sim`, with new seeds
@@ -58,7 +60,10 @@ def test_a_cluster_of_one_or_two_nodes_keeps_its_promises_too(nodes: int) -> Non
     "job",
     [
         pytest.param(Job(ALL_OPTIONS_SEED, nodes=1, seconds=1.0), id="small"),
-        *(pytest.param(Job(seed, seconds=SECONDS), id=str(seed)) for seed in (ALL_OPTIONS_SEED, JOBS_SEED, 1, 12)),
+        *(
+            pytest.param(Job(seed, seconds=SECONDS), id=str(seed))
+            for seed in (ALL_OPTIONS_SEED, JOBS_SEED, FAIR_SEED, 1, 12)
+        ),
     ],
 )
 @pytest.mark.processes
@@ -82,13 +87,13 @@ def test_every_option_does_its_work_and_is_counted(monkeypatch):
     assert outcome.verdict is Verdict.GREEN, outcome.story
     idle = {name for name in OPTION_WORK if not tally.counts[name]} - {"amqp_dead_letters"}  # too rare
     assert idle == {"stream_acks", "results_acked"}
-    counted = "kafka 1, share 1, amqp 1, permissions 1, churn 1, messaging 0, mqtt 0, jobs 0, upgrade 1"
+    counted = "kafka 1, share 1, amqp 1, permissions 1, churn 1, messaging 0, mqtt 0, jobs 0, fair 0, upgrade 1"
     assert counted in tally.last_line()
 
 
 @pytest.mark.sweep(quick=0)  # `make sim` has these clients in some of its seeds
 def test_publish_and_consume_lose_repeat_and_reorder_nothing_under_faults():
-    assert set(draw_options(ALL_OPTIONS_SEED).names) == set(NAMES) - {"jobs"}
+    assert set(draw_options(ALL_OPTIONS_SEED).names) == set(NAMES) - {"jobs", "fair"}
     outcome = perform(Job(ALL_OPTIONS_SEED, seconds=SECONDS))
     assert outcome.verdict is Verdict.GREEN, outcome.story
     assert outcome.counts["stream_acks"]
@@ -100,6 +105,13 @@ def test_jobs_with_an_id_keep_their_promises_under_faults():
     outcome = perform(Job(JOBS_SEED, seconds=SECONDS))
     assert outcome.verdict is Verdict.GREEN, outcome.story
     assert all(outcome.counts.get(name) for name in ("ids_repeated", "jobs_cancelled", "results_acked", "job_statuses"))
+
+
+@pytest.mark.sweep(quick=0)  # `make sim` has these clients in some of its seeds
+def test_a_fair_queue_keeps_its_limits_pauses_and_turns_under_faults():
+    outcome = perform(Job(FAIR_SEED, seconds=SECONDS))
+    assert outcome.verdict is Verdict.GREEN, outcome.story
+    assert any(map(outcome.counts.get, ("keys_at_their_limit", "deliveries_beside_a_pause", "turns_awaited")))
 
 
 def test_each_option_is_on_in_some_seeds_and_off_in_others():

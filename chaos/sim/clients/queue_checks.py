@@ -57,7 +57,9 @@ class Sent:
 
 
 @dataclass(slots=True)
-class _Message:
+class Message:
+    """What has become of a record in one queue."""
+
     record: pb.Record
     priority: int
     expires: bool
@@ -73,11 +75,11 @@ class _Message:
     """Term, serial, attempt and `redelivered`."""
 
 
-def _message_of(queue: pb.Queue, record: pb.Record) -> _Message | None:
+def _message_of(queue: pb.Queue, record: pb.Record) -> Message | None:
     headers = {header.name: header.value for header in record.headers}
     if queue.policy.tags and headers.get(names.TAG, b"").decode() not in queue.policy.tags:
         return None
-    return _Message(record, min(int(headers.get(names.PRIORITY, 0)), queue.policy.max_priority), names.TTL in headers)
+    return Message(record, min(int(headers.get(names.PRIORITY, 0)), queue.policy.max_priority), names.TTL in headers)
 
 
 def _position(state: QueueState, priority: int) -> int:
@@ -85,6 +87,10 @@ def _position(state: QueueState, priority: int) -> int:
     if (backlog := state.backlogs.get(priority)) is None:
         return state.scanned
     return backlog.cursor if backlog.count else max(backlog.cursor, state.scanned)
+
+
+def _has_left_backlog(state: QueueState, offset: int, priority: int) -> bool:
+    return offset < _position(state, priority) or offset in state.removed
 
 
 class QueueChecks:
@@ -107,8 +113,8 @@ class QueueChecks:
         self._owned = False
         self._copies: dict[int, list[int]] = {}
         self._kept: set[int] = set()
-        self._messages: dict[str, dict[int, _Message]] = defaultdict(dict)
-        self._unsettled: dict[str, dict[int, _Message]] = defaultdict(dict)
+        self._messages: dict[str, dict[int, Message]] = defaultdict(dict)
+        self._unsettled: dict[str, dict[int, Message]] = defaultdict(dict)
         self._next_serial: dict[tuple[str, int], int] = {}
         self._group_id = 0
         self._cron_due_ms = 0
@@ -134,6 +140,9 @@ class QueueChecks:
         """Whether every record was cancelled, or appended and settled."""
         waiting = self._timers or self._uncommitted or any(self._unsettled.values())
         return not waiting and all(one.appended or one.cancelled or one.may_be_lost for one in self.sent.values())
+
+    def count_unsettled(self, name: str) -> int:
+        return len(self._unsettled[name])
 
     def on_committed(self, replica: Replica, entry: Entry) -> None:
         """An entry of a partition was applied for the first time."""
@@ -248,7 +257,7 @@ class QueueChecks:
         self._on_arrived(message)
         self._world.count("dead_letters")
 
-    def _on_arrived(self, message: _Message) -> None:
+    def _on_arrived(self, message: Message) -> None:
         what = f"the dead letter {message.record.value!r}"
         self.require(message.move is not None, f"{what} has no number")
         self.require(message.move != message.arrived_move, f"{what} is stored twice")
@@ -263,7 +272,7 @@ class QueueChecks:
             if offset in state.open:
                 message.dying = bool(QueueMessage.from_row(offset, state.open[offset]).reason)
                 message.move = state.moves.get(offset)
-            elif offset < _position(state, message.priority) and not state.is_packed(offset):
+            elif _has_left_backlog(state, offset, message.priority) and not state.is_packed(offset):
                 done = message.acked or message.dead
                 missed = not done and self._may_miss(name, offset)
                 self._world.count("jobs_missed", missed)
@@ -292,14 +301,18 @@ class QueueChecks:
             self.require(in_order and attempt <= policy.max_attempts, f"{what}, with attempts {attempts}")
             if policy.follows_retention:  # earlier messages may be gone, or have other tags
                 continue
-            earlier = [one for offset, one in self._unsettled[name].items() if offset < record.offset]
+            earlier = self._predecessors(name, record)
             if policy.ordered_by_key and record.key:
                 ahead = any(one.record.key == record.key and not one.dying for one in earlier)
                 self.require(not ahead, f"{what}, before an earlier message with its key")
             elif not (policy.ordered_by_key or redelivered):  # the same step may go on to other workers
                 self._world.after(0, partial(self._check_order, message, earlier, what))
 
-    def _check_order(self, message: _Message, earlier: list[_Message], what: str) -> None:
+    def _predecessors(self, name: str, record: pb.Record) -> list[Message]:
+        """The unsettled messages that the queue's order may put before a record."""
+        return [one for offset, one in self._unsettled[name].items() if offset < record.offset]
+
+    def _check_order(self, message: Message, earlier: list[Message], what: str) -> None:
         same = (one for one in earlier if one.priority == message.priority)
         self.require(all(one.deliveries or one.expires for one in same), f"{what}, ahead of an older message")
 

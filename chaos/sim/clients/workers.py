@@ -122,6 +122,9 @@ class StreamWorker(ABC):
 class SimWorker(StreamWorker):
     """Acks most jobs. While it is `faulty` it also fails some."""
 
+    job_seconds_max = 0.03
+    """How long a job takes at most, unless it is one of the few slow ones."""
+
     def __init__(self, world: World, checks: QueueChecks, queue: str, rng: random.Random) -> None:
         self._checks = checks
         self._acks: dict[Job, SettleFuture] = {}
@@ -139,7 +142,7 @@ class SimWorker(StreamWorker):
             slow = self.faulty and self._rng.random() < 0.1
             if slow and self._rng.random() < 0.5:
                 job.renew(self._rng.choice(OWN_LEASES_MS) / 1000)
-            self._world.after(self._rng.uniform(0.0, 4.0 if slow else 0.03), partial(self._settle, job))
+            self._world.after(self._rng.uniform(0.0, 4.0 if slow else self.job_seconds_max), partial(self._settle, job))
         for job in [job for job, future in self._acks.items() if future.done()]:
             del self._acks[job]
             self._checks.on_ack_confirmed(job.queue, job.offset)

@@ -6,7 +6,9 @@ from typing import Final
 
 from quorumlog.node.metadata.features import NEWEST, OLDEST_SERVED
 
-NAMES: Final = ("kafka", "share", "amqp", "permissions", "churn", "messaging", "mqtt", "jobs", "upgrade")
+NAMES: Final = ("kafka", "share", "amqp", "permissions", "churn", "messaging", "mqtt", "jobs", "fair", "upgrade")
+FAIR_SALT: Final = 547
+"""It leaves `fair` off in the seeds that `dev/mutants` names for other bugs, so that those runs stay the same."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,6 +28,8 @@ class Options:
     mqtt: bool = False
     jobs: bool = False
     """A queue with `remember`, which needs the newest feature level."""
+    fair: bool = False
+    """A fair queue, which needs the newest feature level too."""
     level: int = NEWEST
     """The feature level at the start: this release's, or the previous one's."""
 
@@ -52,5 +56,6 @@ def draw_options(seed: int) -> Options:
         messaging=rng.random() < 0.5,
         mqtt=rng.random() < 0.4,
         jobs=rng.random() > 0.5 and level == NEWEST,
+        fair=random.Random(f"fair {FAIR_SALT} {seed}").random() < 0.5 and level == NEWEST,
         level=level,
     )

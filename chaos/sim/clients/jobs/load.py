@@ -33,7 +33,9 @@ RECENT_IDS: Final = 8
 class JobLoad(Workload):
     """Without `steady_clocks` no job is forgotten, and none waits for a time that a node has computed."""
 
-    def __init__(self, world: World, metadata: CommittedMetadata, replicas: int, *, steady_clocks: bool) -> None:
+    def __init__(
+        self, world: World, metadata: CommittedMetadata, replicas: int, *, steady_clocks: bool, fair: bool
+    ) -> None:
         super().__init__(world, metadata)
         forgets = steady_clocks and self.rng.random() < 0.7
         remember_seconds = SHORT_REMEMBER_SECONDS if forgets else LONG_REMEMBER_SECONDS
@@ -48,20 +50,21 @@ class JobLoad(Workload):
         """By id and term: when the first cancel reached that leader, by its clock."""
         self._senders = 0
         """How many sends are under way."""
-        self._create_queue(remember_seconds, replicas)
+        self._create_queue(remember_seconds, replicas, fair=fair)
         self._workers = [self._new_worker() for _ in range(2)]
         for session in (*[self._send, self._cancel, self._get] * 2, self._wait):
             self.spawn_writer(session)
         self.spawn(self._replace_workers())
         self.spawn(self._finish())
 
-    def _create_queue(self, remember_seconds: int, replicas: int) -> None:
+    def _create_queue(self, remember_seconds: int, replicas: int, *, fair: bool) -> None:
         policy = pb.QueuePolicy(
             remember_ms=remember_seconds * 1000,
             lease_ms=round(LEASE_SECONDS * 1000),
             max_attempts=MAX_ATTEMPTS,
             backoff_min_ms=200 if self._steady_clocks else 0,
             ordered_by_key=self.rng.random() < 0.3,
+            fair_by_key=fair,
         )
         if self.rng.random() < 0.5:
             policy.dead_letters = ""
