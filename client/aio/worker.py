@@ -7,6 +7,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from types import TracebackType
 from typing import Any, Self, overload
+from weakref import WeakKeyDictionary
 
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.background import Background
@@ -25,6 +26,7 @@ from quorumlog.core.queues.batch_handling import BatchHandling
 from quorumlog.core.queues.growth import REVIEW_SECONDS, GrowingPrefetch
 from quorumlog.core.queues.handling import Handling, batching_of
 from quorumlog.core.queues.job import Job, Start, lease_length_ms
+from quorumlog.core.queues.own_pauses import OwnPauses
 from quorumlog.core.queues.pace import LoopPace, Pace
 from quorumlog.core.queues.prefetched import KEEP_SECONDS, Prefetched
 from quorumlog.core.queues.session import PREFETCH_MAX
@@ -43,6 +45,9 @@ NEW_PARTITIONS_SECONDS = 10.0
 LAST_ACKS_SECONDS = 10.0
 LAST_RECONNECT_SECONDS = 1.0
 """How long `close` lets a broken stream reconnect just to release jobs, which would otherwise lose an attempt."""
+
+_PAUSES = WeakKeyDictionary[Cluster, OwnPauses]()
+"""The workers of one client share their pauses, and so need no round trip to hear of them."""
 
 
 class Worker[V = Any, K = Any]:
@@ -75,7 +80,7 @@ class Worker[V = Any, K = Any]:
         self._decode_key = None if key_codec is None else codec_for(key_codec, "key_codec").decode
         self._process = PROCESS.generation
         self._tracer = make_job_tracer(cluster.client_id)
-        self._jobs = Prefetched(monotonic_function())
+        self._jobs = Prefetched(monotonic_function(), _PAUSES.setdefault(cluster, OwnPauses(monotonic_function())))
         self._waiters = 0
         self._review_timer: asyncio.TimerHandle | None = None
         self._changed = asyncio.Event()

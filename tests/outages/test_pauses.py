@@ -18,8 +18,8 @@ from tests.outages.working import until
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 RETRY_AFTER = 8
-ON_THE_WAY_SECONDS = 0.02
-"""Other workers hear of a pause within this time."""
+ON_THE_WAY_SECONDS = 0.005
+"""The workers of other clients hear of a pause within this time."""
 
 
 async def send(client, keys, partitions=1):
@@ -34,22 +34,22 @@ class Api:
 
     def __init__(self, pause, seconds):
         self.calls = []
-        """The time, the worker and the job of each."""
+        """The time, the client and the job of each."""
         self.refused_at = None
-        self.refused_worker = None
+        self.refused_client = None
         self.done = Counter()
         self._pause = pause
         self._seconds = seconds
 
-    def handler(self, worker):
+    def handler(self, client):
         async def handle(given):
             jobs = given if isinstance(given, list) else [given]
-            self.calls += [(monotonic(), worker, job) for job in jobs]
+            self.calls += [(monotonic(), client, job) for job in jobs]
             await asyncio.sleep(self._seconds)
             for job in jobs:
                 if self.refused_at is None and len(self.calls) >= 20 and job.key == b"ada":
                     self.refused_at = monotonic()
-                    self.refused_worker = worker
+                    self.refused_client = client
                     self.calls = []
                     job.release(delay=RETRY_AFTER, pause=self._pause)
                 else:
@@ -60,8 +60,8 @@ class Api:
     def keys_meanwhile(self):
         return {
             job.key
-            for at, worker, job in self.calls
-            if (worker != self.refused_worker) * ON_THE_WAY_SECONDS <= at - self.refused_at < RETRY_AFTER
+            for at, client, job in self.calls
+            if (client != self.refused_client) * ON_THE_WAY_SECONDS <= at - self.refused_at < RETRY_AFTER
         }
 
 
@@ -77,12 +77,14 @@ class Api:
 def test_no_worker_starts_a_job_that_it_had_fetched(pause, settings, options, seconds):
     api = Api(pause, seconds)
 
-    @with_queue(remember=None, **settings)
-    async def _(client):
+    async def act(scene):
+        client = scene.client
+        await client.queues.create("q", max_attempts=1, **settings)
         await send(client, [b"ada", b"bob"] * 100, settings.get("partitions", 1))
         async with AsyncExitStack() as stack:
-            for worker in range(2):
-                await stack.enter_async_context(running(client, api.handler(worker), **options))
+            clients = [client, await stack.enter_async_context(await scene.connect(scene.site.machines[0]))]
+            for number in (0, 0, 1):
+                await stack.enter_async_context(running(clients[number], api.handler(number), **options))
             await until(lambda: api.refused_at)
             await asyncio.sleep(RETRY_AFTER - 0.1)
             assert api.keys_meanwhile() == ({b"bob"} if pause == "key" else set())
@@ -90,6 +92,8 @@ def test_no_worker_starts_a_job_that_it_had_fetched(pause, settings, options, se
             await until(lambda: api.done.total() == 200, seconds=8)
         assert {(job.attempt, job.redelivered) for _, _, job in api.calls if job.key == b"bob"} == {(1, False)}
         assert (await client.queues.describe("q")).totals == {"acked": 200}
+
+    play(act, nodes=1)
 
 
 def test_a_batch_that_is_being_gathered_loses_its_paused_jobs():

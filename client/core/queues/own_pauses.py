@@ -1,4 +1,4 @@
-"""The pauses that a worker has asked for itself, until the nodes have acted on them.
+"""The pauses that a client's workers have asked for, until the nodes have acted on them.
 
 A node has its workers give back the jobs that a pause covers. But that takes a round trip, and the program may ask for
 its next job at once.

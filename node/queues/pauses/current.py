@@ -63,7 +63,7 @@ class Pauses:
         self._wake = wake
         self._partition = partition
         self._partitions = partitions
-        self._spread = partitions and Spread(partitions, partition, self.by_key, partial(wake, 0))
+        self._spread = None if partitions is None else Spread(partitions, partition, self.by_key, partial(wake, 0))
         self._ends = sorted((pause.ends_ms, key) for key, pause in self.by_key.items())
         """A heap of the end and key of each pause. Stale entries are skipped."""
         self._unread: deque[pb.QueuePause] = deque()
