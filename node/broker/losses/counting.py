@@ -13,7 +13,7 @@ from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.losses import routes
 from quorumlog.node.broker.losses.jobs import lowers_limits, narrows_tags
 from quorumlog.node.broker.losses.partitions import PartitionLosses, lowers_retention
-from quorumlog.node.broker.losses.routes import Edit, Outcome
+from quorumlog.node.broker.losses.routes import Edit, EditedVhost
 from quorumlog.node.broker.losses.rows import Loss, of_queue, unknown
 from quorumlog.node.metadata.configs import effective
 from quorumlog.node.metadata.mqtt_topics import is_marked
@@ -70,10 +70,10 @@ class Counting:
 
     async def with_edit(self, edit: Edit) -> list[Loss]:
         """What goes with an edit of the topology."""
-        outcome = Outcome(self._catalogue, edit)
+        edited = EditedVhost(self._catalogue, edit)
         # The caller counts the messages of the queues that it removes.
-        exchanges = [name for name in outcome.removed_exchanges if DELAYED_PREFIX + name not in edit.removed_queues]
-        return list(outcome.losses()) + await self.delayed_messages(edit.vhost, exchanges)
+        exchanges = [name for name in edited.removed_exchanges if DELAYED_PREFIX + name not in edit.removed_queues]
+        return list(edited.losses()) + await self.delayed_messages(edit.vhost, exchanges)
 
     async def under_configs(self, topic: Topic, configs: Mapping[str, str]) -> list[Loss]:
         """What a topic's new configs delete."""
@@ -158,11 +158,11 @@ def guarded_if_any(topic: Topic, rows: list[Loss]) -> list[Loss]:
     return guard(topic) + rows if any(row.count for row in rows) else rows
 
 
-def dead_letter_target(stored: pb.Queue | None, declared: pb.AmqpQueue | None, outcome: Outcome) -> str | None:
+def dead_letter_target(stored: pb.Queue | None, declared: pb.AmqpQueue | None, edited: EditedVhost) -> str | None:
     """Where the messages go that a queue's limits remove, such as "queue 'mail.dead'". None if they are dropped."""
     if stored is not None and names_dead_letters(stored):
         return f"queue {stored.policy.dead_letters!r}"
-    if declared is not None and outcome.routes_dead_letters(declared):
+    if declared is not None and edited.routes_dead_letters(declared):
         return f"exchange {decode_table(declared.arguments)['x-dead-letter-exchange']!r}"
     return None
 

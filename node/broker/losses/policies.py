@@ -11,7 +11,7 @@ from quorumlog.node.broker.losses import routes, settings
 from quorumlog.node.broker.losses.counting import Counting, dead_letter_target, expires_ms
 from quorumlog.node.broker.losses.jobs import lowers_limits, lowers_size, lowers_ttl
 from quorumlog.node.broker.losses.partitions import lowers_retention
-from quorumlog.node.broker.losses.routes import Edit, Outcome
+from quorumlog.node.broker.losses.routes import Edit, EditedVhost
 from quorumlog.node.broker.losses.rows import Loss, counted_together
 from quorumlog.node.metadata.configs import stream_configs
 from quorumlog.proto import client_pb2 as pb
@@ -35,8 +35,8 @@ class PolicyLosses:
         catalogue = self._catalogue
         counting = self._counting
         edit = Edit(vhost=vhost, put=change.put)
-        outcome = Outcome(catalogue, edit)
-        rows = [*settings.under_policies(catalogue, change), *outcome.losses()]
+        edited = EditedVhost(catalogue, edit)
+        rows = [*settings.under_policies(catalogue, change), *edited.losses()]
         if not is_edit:
             rows += self._lost_policies(vhost, change, {row.name for row in rows if row.owner == Loss.POLICY})
         given_keys = {policy.name: decode_table(policy.definition).keys() for policy in change.put.policies}
@@ -47,7 +47,7 @@ class PolicyLosses:
         for new in change.put.queues:
             old = catalogue.amqp.queues[vhost, new.name]
             stored = altered.get(new.stored_as)
-            target = dead_letter_target(stored, new, outcome)
+            target = dead_letter_target(stored, new, edited)
             if target is None:
                 rows += _new_drops(old, new, given_keys.get(new.policy, ()))
             if may_expire := expires_ms(new) < expires_ms(old):

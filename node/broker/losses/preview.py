@@ -19,7 +19,7 @@ from quorumlog.node.broker.losses.counting import JOB_KINDS, Counting, dead_lett
 from quorumlog.node.broker.losses.groups import GroupLosses
 from quorumlog.node.broker.losses.partitions import PartitionLosses
 from quorumlog.node.broker.losses.policies import PolicyLosses
-from quorumlog.node.broker.losses.routes import Edit, Outcome
+from quorumlog.node.broker.losses.routes import Edit, EditedVhost
 from quorumlog.node.broker.losses.rows import Loss, of_queue
 from quorumlog.node.metadata import decisions, queues
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST, PREDECLARED
@@ -106,8 +106,8 @@ class LossPreview:
         current = self._catalogue.queues[altered.name]
         rows = settings.of_work_queue(current, altered)
         declared = self._catalogue.amqp.replicated.get(altered.name)
-        outcome = Outcome(self._catalogue, Edit(vhost=declared.vhost if declared else DEFAULT_VHOST))
-        target = dead_letter_target(altered, declared, outcome)
+        edited = EditedVhost(self._catalogue, Edit(vhost=declared.vhost if declared else DEFAULT_VHOST))
+        target = dead_letter_target(altered, declared, edited)
         if current.policy.dead_letters and not altered.policy.dead_letters and target is None:
             row = of_queue(current, Loss.DEAD_LETTER_ROUTE, 1)
             row.reason = f" to queue {current.policy.dead_letters!r}, so that its dead letters are dropped"

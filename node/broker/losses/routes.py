@@ -56,14 +56,16 @@ def deletion_of(catalogue: CatalogueState, stored_names: Collection[str], topics
     return [Edit(vhost=vhost, removed_queues=queues, removed_topics=topics) for vhost, queues in names.items()]
 
 
-class Outcome:
+class EditedVhost:
     """A virtual host as it would be after an edit. It copies nothing that stays the same."""
 
     def __init__(self, catalogue: CatalogueState, edit: Edit) -> None:
         self._catalogue = catalogue
-        self._topology = topology = catalogue.amqp
+        topology = catalogue.amqp
+        vhost = edit.vhost
+        self._topology = topology
         self._edit = edit
-        self.vhost = vhost = edit.vhost
+        self.vhost = vhost
         self._put_queues = {one.name: one for one in edit.put.queues}
         self._put_exchanges = {one.name: one for one in edit.put.exchanges}
         self._removed_queues = set(edit.removed_queues)
@@ -95,7 +97,7 @@ class Outcome:
             if name in self._auto_deleted:
                 row.reason = ", which is auto-delete and loses its last binding"
             yield row
-        before = Outcome(self._catalogue, Edit(vhost=self.vhost))
+        before = EditedVhost(self._catalogue, Edit(vhost=self.vhost))
         yield from self._alternate_routes_lost(before)
         yield from self._dead_letter_routes_lost(before)
 
@@ -103,7 +105,7 @@ class Outcome:
         """Whether some of a queue's dead letters would reach a queue through its dead-letter exchange."""
         return None in self._routed_keys(self._arguments(queue), [None])
 
-    def _alternate_routes_lost(self, before: Outcome) -> Iterator[Loss]:
+    def _alternate_routes_lost(self, before: EditedVhost) -> Iterator[Loss]:
         for (vhost, name), (exchange, _) in self._topology.exchanges.items():
             if vhost != self.vhost or not exchange.HasField("alternate") or name in self.removed_exchanges:
                 continue
@@ -116,7 +118,7 @@ class Outcome:
                 row.reason = f" {old!r}, so that messages which match no binding are dropped or returned"
                 yield row
 
-    def _dead_letter_routes_lost(self, before: Outcome) -> Iterator[Loss]:
+    def _dead_letter_routes_lost(self, before: EditedVhost) -> Iterator[Loss]:
         for queue in self._topology.queues.values():
             has_route = queue.vhost == self.vhost and b"x-dead-letter-exchange" in queue.arguments
             if not has_route or queue.name in self._removed_queues:

@@ -6,7 +6,7 @@ from collections import Counter
 from quorumlog.common.amqp.bindings import Binding
 from quorumlog.node.amqp.message import from_record
 from quorumlog.node.amqp.routing import Routes
-from quorumlog.node.broker.losses.routes import Edit, Outcome
+from quorumlog.node.broker.losses.routes import Edit, EditedVhost
 from quorumlog.node.broker.losses.rows import Loss
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.proto import client_pb2 as pb
@@ -70,7 +70,7 @@ def test_a_preview_lists_exactly_the_exchanges_bindings_and_dead_letter_routes_t
         catalogue = random_catalogue(rng)
         topology = catalogue.amqp
         edit, removed = random_removal(rng, topology)
-        rows = list(Outcome(catalogue, edit).losses())
+        rows = list(EditedVhost(catalogue, edit).losses())
         bindings = bindings_by_source(topology)
         routed = with_routed_dead_letters(catalogue)
         may_go = {name for name in bindings if topology.exchanges["/", name].definition.auto_delete}
