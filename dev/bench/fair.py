@@ -119,7 +119,7 @@ def work(client, queue, seconds):
             job.ack()
             time.sleep(JOB_SECONDS)
             elapsed = time.perf_counter() - began
-            is_listed = jobs % JOBS_PER_LOOK == 0 and not client.queues.describe(queue).counts.is_listing_keys
+            is_listed = jobs % JOBS_PER_LOOK == 0 and not client.queues.describe(queue).is_listing_keys
             if is_listed if seconds is None else elapsed > seconds:
                 return elapsed, jobs
     raise AssertionError("the worker has stopped")
@@ -128,7 +128,7 @@ def work(client, queue, seconds):
 def take_over(cluster, client, queue, seconds=None):
     """Returns the results of `work` and of `time_writes`, right after the other topic's leader has got the queue."""
     cluster.move_leader(queue, 0, OTHER_LEADER + 1)
-    while client.queues.describe(queue).counts.is_listing_keys:
+    while client.queues.describe(queue).is_listing_keys:
         time.sleep(1)
     cluster.move_leader(queue, 0, OTHER_LEADER)
     stop = Event()
