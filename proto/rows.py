@@ -2,7 +2,7 @@
 
 from array import array
 from bisect import bisect_left
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from operator import attrgetter
 from typing import Final, NamedTuple
 
@@ -138,14 +138,13 @@ class BatchRows:
         keys = _with_nulls(columns.keys[start:stop], columns.null_keys, start) or [None] * count
         return SerializedRows(keys, [value is None for value in values], timestamps_ms, rows)
 
-    def pick(self, offsets: Iterable[int]) -> list[pb.Record]:
-        """Return the records that it has at these offsets. Raises BatchInvalid."""
-        records = []
-        for offset in offsets:
-            position = bisect_left(self.offsets, offset)
-            if position < len(self.offsets) and self.offsets[position] == offset:
-                records += self.decode(position, position + 1)
-        return records
+    def pick(self, offsets: Sequence[int]) -> list[pb.Record]:
+        """Return the records that it has at these ascending offsets. Raises BatchInvalid."""
+        if offsets and offsets[-1] - offsets[0] == len(offsets) - 1:
+            start = bisect_left(self.offsets, offsets[0])
+            stop = bisect_left(self.offsets, offsets[-1] + 1)
+            return self.decode(start, stop) if start < stop else []
+        return [record for offset in offsets for record in self.pick((offset,))]
 
     def _from_columns(self, columns: pb.Columns, start: int, stop: int) -> list[pb.Record]:
         count, first_ms = stop - start, self._first_timestamp_ms

@@ -3,7 +3,6 @@
 import random
 from bisect import bisect_right
 from collections import deque
-from functools import partial
 from types import SimpleNamespace
 
 from quorumlog.node.broker.queues.cache import PartitionCache, RecordCache
@@ -97,7 +96,7 @@ class EntryLog(ReplicaQueueLog):
         return self._cache.find(offset) or self._read_later(offset, READ_BYTES, decode)
 
     def read_batches(self, start, done):
-        self._read_later(start, UNDECODED_READ_BYTES, lambda entries, end: done(end, partial(self._pick, entries)))
+        self._read_later(start, UNDECODED_READ_BYTES, lambda entries, end: done(end, self._decoder_of(entries)))
 
     def commit(self, update, done):
         def finish():
@@ -127,6 +126,8 @@ class Queue:
         self._worker = None
         self._held = deque()
         self.acked = 0
+        self.on_records = lambda records: None
+        """Gets the records of each delivery."""
 
     def run(self):
         """Do all that is due."""
@@ -143,6 +144,7 @@ class Queue:
     def _on_response(self, response):
         if records := response.deliveries.records:
             self._held.extend([record.offset for record in records])
+            self.on_records(records)
             self.dispatcher.workers.on_written(self._worker)
 
     def work_until(self, acked):

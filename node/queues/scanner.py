@@ -29,6 +29,11 @@ REST_SHARE: Final = 0.5
 gRPC call takes several.
 """
 REST_SECONDS_MAX: Final = 1.0
+INDEX_STEP_SECONDS: Final = 0.001
+"""How long a step of indexing goes on. A write waits for several steps, and takes only a few milliseconds itself."""
+INDEX_PIECES_MAX: Final = 32
+INDEX_SILENCE_SECONDS: Final = 1.0
+"""An indexer that makes no step for so long loses its turn."""
 SCAN_AHEAD: Final = 4096
 """A queue that works in runs counts no further, so a backlog is decoded only once, and an idle group costs nothing."""
 NODE_SCAN_AHEAD: Final = 4 * SCAN_AHEAD
@@ -44,6 +49,8 @@ class NodeScans:
         self.on_demand: set[Scanner] = set()
         self.lines: dict[tuple[str, int], dict[Scanner, None]] = {}
         """By queue, so that none waits for another's backlog. The first has the turn."""
+        self.indexers: dict[Scanner, None] = {}
+        """Those that index an inherited backlog, by priority or by key. The first has the turn."""
         self.indexing_rests_until = -inf
         """No queue indexes an inherited backlog before this time, so all together leave the node time for requests."""
 
@@ -141,18 +148,57 @@ class Scanner:
         if self.is_behind:
             self._wake(0)
 
-    def index_step(self, index: Callable[[int], None]) -> None:
-        """Let `index` look at a few records of an old backlog, unless the node rests from that. Raises NotLoaded."""
+    def index_inherited(self) -> None:
+        """Do one step of `Backlogs.index_inherited` in its turn. Raises NotLoaded."""
+
+        def index() -> bool:
+            self._backlogs.index_inherited(SCAN_STEP)
+            return False
+
+        self.index_in_turn(index)
+
+    def index_in_turn(self, index: Callable[[], bool]) -> None:
+        """Do one step of indexing, unless another partition has the turn, or the node rests. Raises NotLoaded.
+
+        `index` does a small piece, and returns whether it needs the turn for more, because it holds records.
+        """
         node = self._node
         now = self._clock.now()
+        if not node.indexers:
+            node.indexing_rests_until = max(node.indexing_rests_until, now)
+        node.indexers[self] = None
+        if (first := next(iter(node.indexers))) is not self:
+            if now >= node.indexing_rests_until + INDEX_SILENCE_SECONDS:
+                first._leave_indexers()
+            self._wake(INDEX_SILENCE_SECONDS)
+            return
         if now >= node.indexing_rests_until:
-            began = now
-            try:
-                index(SCAN_STEP)
-            finally:
-                now = self._clock.now()
-                node.indexing_rests_until = now + min(REST_SHARE * (now - began), REST_SECONDS_MAX)
-        self._wake(node.indexing_rests_until - now)
+            self._index_step(index)
+        self._wake(node.indexing_rests_until - self._clock.now())
+
+    def _index_step(self, index: Callable[[], bool]) -> None:
+        began = self._clock.now()
+        keeps_turn = not self._log.problem
+        try:
+            for _ in range(INDEX_PIECES_MAX):
+                if not index():
+                    keeps_turn = False
+                    break
+                if self._clock.now() - began >= INDEX_STEP_SECONDS:
+                    break
+        finally:
+            now = self._clock.now()
+            self._node.indexing_rests_until = now + min(REST_SHARE * (now - began), REST_SECONDS_MAX)
+            if not keeps_turn:
+                self._leave_indexers()
+
+    def _leave_indexers(self) -> None:
+        node = self._node
+        had_turn = next(iter(node.indexers), None) is self
+        node.indexers.pop(self, None)
+        if had_turn and node.indexers:
+            node.indexing_rests_until = max(node.indexing_rests_until, self._clock.now())
+            next(iter(node.indexers))._wake(0)
 
     def _run_in_turn(self) -> None:
         """The turn lasts while records are loaded, or the other partitions would push them out of the cache."""
@@ -177,6 +223,11 @@ class Scanner:
         """Leave its turn and its share of the look-ahead to others, until it runs again."""
         self._node.on_demand.discard(self)
         self._leave_line()
+
+    def close(self) -> None:
+        """Leave all lines."""
+        self.pause()
+        self._leave_indexers()
 
     def _leave_line(self) -> None:
         if self not in (line := self._node.lines.get(self._queue, {})):

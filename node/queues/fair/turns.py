@@ -5,8 +5,11 @@ may be served. The chosen message is usually not at the cursor, so `Opener` open
 """
 
 from collections.abc import Callable, Iterable, Iterator
+from math import inf
+from typing import Final
 
 from quorumlog.common.queues.key_hashes import NO_KEY
+from quorumlog.node.clock import Clock
 from quorumlog.node.queues.backlog import Backlogs
 from quorumlog.node.queues.capacity import FULL_RETRY_SECONDS, NodeUsage
 from quorumlog.node.queues.fair.busiest import BusiestKeys, KeyLoad, largest, loads_of
@@ -19,8 +22,11 @@ from quorumlog.node.queues.fair.unknown_keys import UnknownKeys
 from quorumlog.node.queues.log import QueueLog, Row
 from quorumlog.node.queues.priorities.backlog import PriorityBacklog
 from quorumlog.node.queues.replicated.message import QueueMessage, Status
-from quorumlog.node.queues.scanner import SCAN_TURN, Scanner
+from quorumlog.node.queues.scanner import SCAN_STEP, SCAN_TURN, SMALL_BACKLOG, Scanner
 from quorumlog.node.queues.table import MessageTable
+
+AWAIT_LISTING_SECONDS: Final = 1.0
+"""Deliveries wait so long for the listing of a small backlog, so that even the first ones are fair."""
 
 
 class Turns:
@@ -36,12 +42,14 @@ class Turns:
         log: QueueLog,
         scanner: Scanner,
         usage: NodeUsage,
+        clock: Clock,
         wake: Callable[[float], None],
     ) -> None:
         self._table = table
         self._backlogs = backlogs
         self._log = log
         self._scanner = scanner
+        self._clock = clock
         self._wake = wake
         self.running = RunningKeys()
         self._lanes = Lanes(table, backlogs, self.running, usage)
@@ -51,16 +59,20 @@ class Turns:
         self._unknown = UnknownKeys(table, backlogs)
         self._is_loading = True
         """Until the first `catch_up`, the table takes over messages whose rows may lack their key."""
+        self._awaits_listing_until = -inf
+        """Until this time of `clock.now`, nothing is delivered. It ends early when the first listing is done."""
         self._seen_scanned = backlogs.scanned
         """Where the scan was at the latest `catch_up`."""
         self._passes = log.passes
         """The number of compactions when the listing began."""
         self.is_preparing = False
-        """Whether `front` has given no message only because one must be opened first. False again at `catch_up`."""
+        """Whether `front` has given no message only because one must be read or opened first. `catch_up` resets it."""
         self._demand = 0
         """How many messages the workers can hold, as of the latest `begin_choice`."""
         self._open_max = 0
         """The most messages that the table may have, as of the latest `begin_choice`."""
+        self._is_one_answer = False
+        """Whether a Receive call waits for several messages. Given the head at once, it would return with only that."""
 
         backlogs.observe(self)
         table.observe(self)
@@ -72,6 +84,7 @@ class Turns:
         self._backlogs.observe(None)
         self._table.observe(None)
         self._lanes.clear()
+        self._listing.restart()
         self._reader.clear()
 
     # Keeping the lanes complete.
@@ -79,6 +92,8 @@ class Turns:
     def catch_up(self) -> None:
         """List what was just scanned, and a step of what is older. Call it in each run. Raises NotLoaded."""
         listing = self._listing
+        if self._is_loading and listing.unlisted <= SMALL_BACKLOG:
+            self._awaits_listing_until = self._clock.now() + AWAIT_LISTING_SECONDS
         self._is_loading = False
         self.is_preparing = False
         arrived = self._backlogs.scanned - self._seen_scanned
@@ -87,11 +102,13 @@ class Turns:
         self._lanes.refresh()
         if not self._lanes.lines:
             self._reader.clear()
+        if listing.is_behind and listing.unlisted <= min(arrived, SCAN_TURN) + SCAN_STEP:
+            listing.run(listing.unlisted)
         if listing.is_behind:
-            listing.run(SCAN_TURN if listing.unlisted <= SCAN_TURN else min(arrived, SCAN_TURN))
-        if listing.is_behind:
-            self._scanner.index_step(listing.run)
-        elif listing.is_full:
+            self._scanner.index_in_turn(listing.run_piece)
+        if not listing.is_behind:
+            self._awaits_listing_until = -inf
+        if listing.is_full:
             self._wake(FULL_RETRY_SECONDS)
 
     @property
@@ -108,14 +125,15 @@ class Turns:
 
     # Delivering.
 
-    def begin_choice(self, demand: int, open_max: int) -> None:
+    def begin_choice(self, demand: int, open_max: int, *, has_poll: bool) -> None:
         """Before calls of `front`: the workers can hold `demand` messages, and the table `open_max`."""
         self._demand = demand
         self._open_max = open_max
+        self._is_one_answer = has_poll and demand > 1
 
     def front(self, backlog: PriorityBacklog) -> QueueMessage | None:
         """The message whose turn it is. None if there is none, or if it `is_preparing`. Raises NotLoaded."""
-        if self._unknown.due and not self._resolve_keys():
+        if self._awaits_listing() or (self._unknown.due and not self._resolve_keys()):
             self.is_preparing = True
             return None
         if not self._opener.has_plan:
@@ -128,7 +146,9 @@ class Turns:
                     return None
             if lane.ready_count:
                 return self._table.open[lane.first_ready(self._lanes.ready)]
-            if (head := self._backlogs.head(backlog)) is not None and head.offset == lane.first_listed():
+            head = self._backlogs.head(backlog)
+            is_head = head is not None and head.offset == lane.first_listed()
+            if is_head and not (self._is_one_answer and len(line.lanes) > 1):
                 return head
             self._opener.plan(line, self._demand, room=self._open_max - len(self._table.open))
         self._opener.carry_out()
@@ -158,6 +178,11 @@ class Turns:
         if offset not in self._lanes.ready:
             return self._backlogs.read(backlog, offset)
         return self._reader.read(self._lanes.lines[backlog.priority], offset)
+
+    def _awaits_listing(self) -> bool:
+        if (seconds := self._awaits_listing_until - self._clock.now()) > 0:
+            self._wake(seconds)
+        return seconds > 0
 
     def _resolve_keys(self) -> bool:
         """False if more keys must be read before anything is delivered. Raises NotLoaded."""

@@ -6,7 +6,7 @@ import random
 from quorumlog.node.clock import ClusterClock, ManualClock
 from quorumlog.node.metadata.queues import with_defaults
 from quorumlog.node.queues import dispatcher
-from quorumlog.node.queues.log import NO_RECORD, MemoryLog, NotLoaded
+from quorumlog.node.queues.log import MemoryLog, NotLoaded
 from quorumlog.node.queues.replicated import state
 from quorumlog.node.queues.requests import calls
 from quorumlog.node.queues.watch import QueueWatch
@@ -94,11 +94,6 @@ class Log(MemoryLog):
             raise NotLoaded
         self.reads += 1
         return super().read(offset)
-
-    def loaded(self, offsets):
-        """As if each read brought the next 64 offsets."""
-        rows = [self.read(offset) for offset in offsets if offset < offsets[0] + 64]
-        return [(record, appended_ms) for record, appended_ms in rows if record is not NO_RECORD]
 
     def skip_gap(self, offset):
         return max(offset, self.start)
