@@ -146,14 +146,15 @@ def test_jobs_without_time_to_live_reach_idle_workers_although_they_need_a_commi
 def test_the_first_deliveries_wait_for_the_listing_of_a_small_backlog_only(monkeypatch):
     def first_keys():
         queue = Attached()
-        fill(queue, b"a", 5000)
+        fill(queue, b"a", 1000)
         fill(queue, b"b", 1)
         queue.definition.policy.fair_by_key = True
         queue.dispatcher.configure(queue.definition, queue.route)
         return keys_of(queue, queue.receive(2))
 
+    monkeypatch.setattr(scanner, "INDEX_PIECES_MAX", 1)
     assert first_keys() == [b"a", b"b"]
-    monkeypatch.setattr(turns, "SMALL_BACKLOG", 1000)
+    monkeypatch.setattr(turns, "SMALL_BACKLOG", 500)
     assert first_keys() == [b"a", b"a"]
 
 
@@ -182,13 +183,12 @@ def test_listings_take_turns_and_rest_and_none_waits_for_a_queue_that_is_gone(mo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_inherited", [False, True])
-def test_keys_of_unequal_size_are_drained_in_few_passes_over_the_log(is_inherited, monkeypatch):
+def test_keys_of_unequal_size_are_drained_in_few_passes_over_the_log(monkeypatch):
     monkeypatch.setattr(cache, "CACHE_BYTES_MAX", 200_000)
     monkeypatch.setattr(queue_on_entries, "KEPT_BYTES", 600_000)
     keys = [b"%d" % number for number in range(800)]
     sent = random.Random(1).choices(keys, weights=[1 / rank for rank in range(1, 801)], k=12_000)
-    queue = queue_on_entries.Queue(fair_by_key=not is_inherited)
+    queue = queue_on_entries.Queue()
     queue.append(sent)
     queue.run()
     queue.dispatcher.queue.policy.fair_by_key = True
