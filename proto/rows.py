@@ -140,11 +140,16 @@ class BatchRows:
 
     def pick(self, offsets: Sequence[int]) -> list[pb.Record]:
         """Return the records that it has at these ascending offsets. Raises BatchInvalid."""
-        if offsets and offsets[-1] - offsets[0] == len(offsets) - 1:
+        if offsets and offsets[-1] - offsets[0] == len(offsets) - 1:  # a range is far cheaper at once
             start = bisect_left(self.offsets, offsets[0])
             stop = bisect_left(self.offsets, offsets[-1] + 1)
             return self.decode(start, stop) if start < stop else []
-        return [record for offset in offsets for record in self.pick((offset,))]
+        records = []
+        for offset in offsets:
+            position = bisect_left(self.offsets, offset)
+            if position < len(self.offsets) and self.offsets[position] == offset:
+                records += self.decode(position, position + 1)
+        return records
 
     def _from_columns(self, columns: pb.Columns, start: int, stop: int) -> list[pb.Record]:
         count, first_ms = stop - start, self._first_timestamp_ms

@@ -127,7 +127,10 @@ class Lanes:
         """A ready message is leased. Its line is up to date at once, and the rest at the next `refresh`."""
         self.remove_ready(lane, offset)
         line.end_turn(lane)
-        self._place(line, lane, self._running.allows(lane.key))
+        is_allowed = self._running.allows(lane.key)
+        if (count := self._place(line, lane, is_allowed)) and is_allowed and len(self.lines) == 1:  # there is no rest
+            self.waiting[lane.key] = count
+            self._changed.remove(lane.key)
 
     def place_again(self, keys: list[int]) -> None:
         """Let `refresh` give their lanes a new place."""

@@ -22,8 +22,11 @@ from quorumlog.node.queues.replicated.removed import BITMAP_OFFSETS
 
 CACHED_LANES_MAX: Final = 16
 """The cache of decoded records has room for a stretch of each of so many lanes."""
+SAMPLE_OFFSETS: Final = 128
 DENSE_SHARE: Final = 1 / 4
-"""If so much of a stretch is wanted, decoding all of it costs less than picking."""
+"""If this share of the next SAMPLE_OFFSETS is wanted, decoding all of a stretch costs less than picking."""
+KEPT_MIN: Final = 256
+"""With memory for fewer records, picking does not pay."""
 WANTED_MAX: Final = 16_384
 """Of one lane."""
 
@@ -43,6 +46,8 @@ class LaneReader:
         """By priority and block: bits like those of `Removed`. They stay set until the cursor has passed the block."""
         self._last_read = range(0)
         """The offsets that the latest read has covered."""
+        self._has_read = False
+        """Whether that read came after the latest `want`. Reading its stretch again would then bring nothing."""
         self._clears = 0
         """How often `clear` was called, so that a read that began earlier keeps nothing."""
 
@@ -62,16 +67,18 @@ class LaneReader:
         return self._kept.mean_bytes or backlogs.size_bytes // max(1, backlogs.count) + RECORD_OVERHEAD_BYTES
 
     def _depth(self, line: Line) -> int:
-        """How many records of each lane fit in memory; 0 if picking does not pay."""
+        """How many records of a lane are wanted: the next, and as many as all lanes can keep. 0: pick none."""
         record_bytes = self._record_bytes()
-        if self._batches is None or record_bytes > RECORD_BYTES_MAX:
+        fitting = int(PLANNED_SHARE * self._kept.share_bytes) // record_bytes
+        if self._batches is None or record_bytes > RECORD_BYTES_MAX or fitting < KEPT_MIN:
             return 0
-        return min(WANTED_MAX, int(PLANNED_SHARE * self._kept.share_bytes) // (record_bytes * len(line.lanes)))
+        return min(WANTED_MAX, 1 + fitting // max(1, len(line.lanes)))
 
     def want(self, line: Line, lanes: list[Lane]) -> None:
         """These lanes are about to be served."""
         if not (depth := self._depth(line)):
             return
+        self._has_read = False
         wanted = self._wanted[line.backlog.priority]
         first_block = line.backlog.cursor // BITMAP_OFFSETS
         if next(iter(wanted), first_block) < first_block:
@@ -113,7 +120,7 @@ class LaneReader:
         while self._batches is not None and offset >= log.start:
             if (row := self._from_kept(line, offset) or self._batches.cached(offset)) is not None:
                 return row
-            if offset in self._last_read or not self._should_pick(line, offset):
+            if not self._should_pick(line, offset):
                 break
             read_end = self._last_read.stop
             start = max(offset - LOOK_BACK, read_end if read_end <= offset else 0, log.start)
@@ -121,14 +128,15 @@ class LaneReader:
         return log.read(offset)
 
     def _should_pick(self, line: Line, offset: int) -> bool:
-        if not self._depth(line):
+        was_read = offset in self._last_read
+        if (was_read and self._has_read) or not (depth := self._depth(line)):
             return False
-        if len(line.lanes) > CACHED_LANES_MAX:
+        if len(line.lanes) > CACHED_LANES_MAX and depth > 1 and not was_read:
             return True
         block = offset // BITMAP_OFFSETS
         bits = self._wanted_bits(line, block) | self._wanted_bits(line, block + 1) << BITMAP_OFFSETS
-        following = bits >> offset % BITMAP_OFFSETS & (1 << BITMAP_OFFSETS) - 1
-        return following.bit_count() < DENSE_SHARE * min(BITMAP_OFFSETS, self._backlogs.scanned - offset)
+        sample = (bits >> offset % BITMAP_OFFSETS) & ((1 << SAMPLE_OFFSETS) - 1)
+        return sample.bit_count() < DENSE_SHARE * min(SAMPLE_OFFSETS, self._backlogs.scanned - offset)
 
     def _wanted_bits(self, line: Line, block: int) -> int:
         return self._wanted[line.backlog.priority].get(block, 0) & ~self._backlogs.removed.bitmaps.get(block, 0)
@@ -145,6 +153,7 @@ class LaneReader:
 
     def _on_read(self, line: Line, clears: int, start: int, needed: int, end: int, decode: Decode) -> None:
         self._last_read = range(start, end if end > start else needed + 1)
+        self._has_read = True
         if clears != self._clears:
             return
         self._check_passes()
