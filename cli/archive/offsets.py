@@ -6,7 +6,7 @@ from quorumlog.archive.location import parse_location
 from quorumlog.cli.arguments import argument_type
 from quorumlog.cli.output import note
 from quorumlog.sync import Client
-from quorumlog.tools.operations.archived import archived_notes
+from quorumlog.tools.operations.offsets import archived_notes
 
 
 def add_archive_option(parser: argparse.ArgumentParser, help_text: str) -> None:

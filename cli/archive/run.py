@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Any
 
+from quorumlog.archive.names import table_folder
 from quorumlog.cli.archive.place import add_connection, add_place, open_source, store_of, topic_name
 from quorumlog.cli.arguments import argument_type, duration
 from quorumlog.cli.errors import FAILED, CommandFailed, ExtraMissing, UsageError, describe
@@ -20,7 +21,6 @@ from quorumlog.tools.archiver.backlog import FileLimits
 from quorumlog.tools.archiver.copier import Totals
 from quorumlog.tools.archiver.duty import FAILURES_SHOWN, Failure, FailureLog
 from quorumlog.tools.archiver.iceberg.keeper import is_installed
-from quorumlog.tools.archiver.iceberg.pointer import table_folder
 from quorumlog.tools.archiver.identity import Identity, choose_identity, store_identity
 from quorumlog.tools.archiver.preview import count_in_cluster, count_in_files
 from quorumlog.tools.archiver.protection import store_protection

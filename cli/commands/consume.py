@@ -29,7 +29,7 @@ from quorumlog.schemas.reading import Reader
 from quorumlog.sync import Client, Consumer
 from quorumlog.tools.notation.positions import Position, lookup_for, stop_for
 from quorumlog.tools.notation.text import counted
-from quorumlog.tools.operations.archived import first_offsets, offsets_with_archive
+from quorumlog.tools.operations.offsets import first_offsets, offsets_with_archive
 from quorumlog.util.signals import exiting_on_sigterm
 
 RECORDS_AT_ONCE = 1000

@@ -37,6 +37,11 @@ class ChainId(NamedTuple):
         return f"{self.topic}/{self.name}"
 
 
+def table_folder(topic: str) -> str:
+    """Return the path by which readers open a topic's Iceberg table. Our own pass over names that begin with `.~`."""
+    return f".~iceberg/{topic}"
+
+
 def parse_chain_id(topic: str, name: str) -> ChainId | None:
     """The reverse of `ChainId.name`; None for any other text."""
     match = _CHAIN_FOLDER.fullmatch(name)

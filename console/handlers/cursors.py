@@ -23,7 +23,7 @@ class SearchCursor:
     @classmethod
     def parse(cls, text: str) -> Self:
         """Raises HttpError."""
-        offsets, topic_id, began, ends, *_ = *text.split(";"), "", "", ""
+        offsets, topic_id, began, ends, *_ = f"{text};;;".split(";")
         began_ms = whole_number("a cursor's time", began, 0, OFFSET_MAX) if began else None
         return cls(parse_offsets(offsets), topic_id, began_ms, parse_offsets(ends))
 

@@ -16,7 +16,8 @@ from tempfile import TemporaryDirectory
 
 from quorumlog.archive.chain import Chain
 from quorumlog.archive.location import open_store
-from quorumlog.tools.archiver.iceberg.pointer import read_pointer, table_folder
+from quorumlog.archive.names import table_folder
+from quorumlog.tools.archiver.iceberg.pointer import read_pointer
 from quorumlog.tools.archiver.iceberg.table import Table
 from tests.tools.archiver.files import CHAIN, next_file
 

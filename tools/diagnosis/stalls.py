@@ -63,9 +63,8 @@ def is_stalled(member: pb.GroupMember, before: GroupProgress, after: GroupProgre
     return (
         any(one.member_id == member.member_id and owned_by(one) == owned for one in before.members)
         and any(before.lags.get(place) and after.lags.get(place) for place in owned)
-        and all(
-            before.offsets.get(place, 0) == after.offsets.get(place, 0) for place in owned
-        )  # a start is no progress
+        # A new group commits where it starts, which is no progress.
+        and all(before.offsets.get(place, 0) == after.offsets.get(place, 0) for place in owned)
     )
 
 

@@ -16,12 +16,10 @@ from quorumlog.core.refusals import needing
 from quorumlog.descriptions import GroupSummary, MemberDescription
 from quorumlog.errors import ArchiveDamaged, GroupNotEmpty, OffsetOutOfRange, Retriable, UnknownGroup
 from quorumlog.proto.names import ROCKETMQ_GROUP
-from quorumlog.tools.diagnosis.stalls import owned_by
 from quorumlog.tools.notation.positions import Position, lookup_for
 from quorumlog.tools.notation.text import counted
 from quorumlog.tools.operations.action import Guard, Result, check_losses
-from quorumlog.tools.operations.archived import archived_notes, offsets_with_archive
-from quorumlog.tools.operations.offsets import choose_offsets, look_up
+from quorumlog.tools.operations.offsets import archived_notes, choose_offsets, look_up, offsets_with_archive
 
 SILENT_MEMBER_MS: Final = 60_000
 """A group's state is `stable` even while a member hangs, so a description warns of a commit that is this old."""
@@ -76,7 +74,8 @@ async def describe_group(client: Client, guard: Guard, name: str) -> Result[Desc
         notes.append(f"{archived:,} records of its lag are in an archive that the nodes do not serve; {fix}")
     lagging = {(at.topic, at.partition) for at in progress.known if at.lag}
     for member in group.members:
-        if member.commit_age_ms >= SILENT_MEMBER_MS and lagging.intersection(owned_by(member)):
+        has_lag = any((place.topic, place.partition) in lagging for place in member.owned)
+        if has_lag and member.commit_age_ms >= SILENT_MEMBER_MS:
             silence = in_words(member.commit_age_ms // 60_000 * 60)
             warnings.append(
                 f"{member.client_id!r} has a lag, and nothing was committed in its partitions for {silence}"

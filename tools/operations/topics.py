@@ -15,12 +15,12 @@ from quorumlog.core.consumer.positions import to_start
 from quorumlog.core.refusals import needing
 from quorumlog.descriptions import TopicDescription
 from quorumlog.errors import InvalidRequest, NoLeader, TopicExists, UnknownTopic
-from quorumlog.tools.diagnosis.topic_use import topic_use
 from quorumlog.tools.notation.positions import Position, lookup_for
 from quorumlog.tools.operations.action import Guard, Result, check_losses
 from quorumlog.tools.operations.offsets import choose_offsets, look_up
 from quorumlog.tools.operations.previews import Loss, Preview
 from quorumlog.tools.operations.topic_configs import config_warnings
+from quorumlog.tools.operations.topic_use import topic_use
 
 _SERVING_CONFIGS: Final = frozenset({ARCHIVE_ID, REMOTE_STORAGE})
 """A node keeps these through a reset, for the sake of Kafka's tools."""

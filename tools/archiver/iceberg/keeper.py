@@ -5,11 +5,12 @@ from functools import partial
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Final
 
+from quorumlog.archive.names import table_folder
 from quorumlog.archive.store import Store
 from quorumlog.common.extras import install_hint
 from quorumlog.errors import ArchiveError, QuorumlogError
 from quorumlog.tools.archiver.duty import Duty
-from quorumlog.tools.archiver.iceberg.pointer import read_pointer, table_folder, withdraw
+from quorumlog.tools.archiver.iceberg.pointer import read_pointer, withdraw
 from quorumlog.util.clock import monotonic, wall_ms
 from quorumlog.util.threads import in_thread
 

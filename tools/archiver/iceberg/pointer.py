@@ -13,6 +13,7 @@ import secrets
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
+from quorumlog.archive.names import table_folder
 from quorumlog.archive.store import Store
 
 POINTER_NAME: Final = "version-hint.text"
@@ -30,11 +31,6 @@ class Pointer(NamedTuple):
     version: str
     """The name of the metadata file, without its suffix. Empty if the content is damaged."""
     is_current: bool
-
-
-def table_folder(topic: str) -> str:
-    """Return the path by which readers open a table. The archive's own readers pass over names that begin with `.~`."""
-    return f".~iceberg/{topic}"
 
 
 def metadata_folder(topic: str) -> str:

@@ -20,7 +20,7 @@ from quorumlog.archive.deletions import Deletions
 from quorumlog.archive.footer import FORMAT_VERSION, MILLISECONDS_VERSION
 from quorumlog.archive.history import History
 from quorumlog.archive.lives import read_lives
-from quorumlog.archive.names import list_partitions
+from quorumlog.archive.names import list_partitions, table_folder
 from quorumlog.archive.store import Store
 from quorumlog.tools.archiver.iceberg import encoding
 from quorumlog.tools.archiver.iceberg.contents import Change, Coverage, Entry, Excerpts, chains_of, find_change
@@ -31,7 +31,6 @@ from quorumlog.tools.archiver.iceberg.pointer import (
     metadata_folder,
     move_pointer,
     next_version,
-    table_folder,
 )
 
 COMMIT_FILES: Final = 2000

@@ -9,6 +9,7 @@ from typing import Final
 from quorumlog.aio.client import Client
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.managing.groups import describe_group, list_groups
+from quorumlog.archive.names import table_folder
 from quorumlog.common.acls import amqp_resource
 from quorumlog.common.findings.archives import ARCHIVE_ID, Report
 from quorumlog.common.mirrors.holds import is_mirror_group
@@ -16,7 +17,6 @@ from quorumlog.common.text import first_few
 from quorumlog.descriptions import TopicDescription
 from quorumlog.errors import QuorumlogError
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.tools.archiver.iceberg.pointer import table_folder
 from quorumlog.tools.notation.text import counted
 
 Loss = pb.Loss
