@@ -7,12 +7,10 @@ from contextlib import AsyncExitStack
 import pytest
 
 from quorumlog.errors import Fatal
-from quorumlog.node.broker.queues.pause_calls import QueuePartitions
-from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.errors import make_error
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.util.clock import monotonic
 from tests.outages.long_jobs import running, with_queue
-from tests.outages.scenes import play
+from tests.outages.scenes import broker_of, play
 from tests.outages.working import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
@@ -157,15 +155,20 @@ def test_a_cancelled_job_leaves_its_pause():
             assert (await worker.get(timeout=1)).id == "second"
 
 
-def test_a_cluster_below_the_level_refuses_a_pause_and_leaves_the_job_unsettled(monkeypatch):
-    too_old = make_error(pb.UNSUPPORTED_VERSION, "a pause needs a higher level")
-    monkeypatch.setattr(QueuePartitions, "refusal", lambda _: too_old)
-
-    @with_queue("first")
-    async def _(client):
+def test_a_cluster_below_the_level_refuses_a_pause_and_leaves_the_job_unsettled():
+    async def act(scene):
+        client = scene.client
+        catalogue = broker_of(scene.site.machines[0]).catalogue
+        await client.queues.create("q")
+        await send(client, [b"ada"])
+        catalogue.feature_level = FeatureLevel.RELEASE_0_8
         async with client.worker("q") as worker:
             job = await worker.get()
             with pytest.raises(Fatal) as refused:
                 job.release(delay=5, pause="queue")
             assert refused.value.code == "UNSUPPORTED_VERSION"
-            await job.release(delay=5)
+            catalogue.feature_level = FeatureLevel.PAUSES
+            await asyncio.sleep(1.1)  # it hears of that when it renews its leases
+            await job.release(delay=5, pause="queue")
+
+    play(act, nodes=1)

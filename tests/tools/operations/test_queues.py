@@ -106,3 +106,16 @@ def test_both_say_why_dead_letters_are_not_counted(cluster, client, queue_comman
                 assert shown["reason"].startswith(told["reason"])
         finally:
             admin.acls.disable()
+
+
+def test_resume_ends_a_pause_and_says_if_the_queue_stays_stopped(client, queue_command, name):
+    client.queues.create(name)
+    with client.producer() as producer:
+        producer.send(name, b"", key="ada")
+    with client.worker(name) as worker:
+        worker.get().release(delay="1d", pause="key").result()
+    client.queues.alter(name, max_running=0)
+    assert json.loads(queue_command("resume", name, "--key", "bob", "--output", "json").out) == {"ended": 0}
+    printed = queue_command("resume", name, "--key", "ada", "--output", "json")
+    assert json.loads(printed.out) == {"ended": 1}
+    assert "max_running" in printed.err
