@@ -16,7 +16,7 @@ makes one.
 """
 
 
-class Lane:
+class KeyLane:
     """Its ready messages go before those in the backlog."""
 
     __slots__ = ("_listed", "_position", "_ready", "key", "rank", "ready_count", "turn")

@@ -5,7 +5,7 @@ from typing import Final
 
 from quorumlog.node.queues.backlog import Backlogs
 from quorumlog.node.queues.capacity import NodeUsage
-from quorumlog.node.queues.fair.lane import LANE_BYTES, OFFSET_BYTES, Lane
+from quorumlog.node.queues.fair.lane import LANE_BYTES, OFFSET_BYTES, KeyLane
 from quorumlog.node.queues.fair.line import Line
 from quorumlog.node.queues.fair.running import RunningKeys, key_of
 from quorumlog.node.queues.replicated.message import QueueMessage
@@ -36,7 +36,7 @@ class Lanes:
         """The sum of those."""
         self._changed = running.changed
         """The keys whose lanes need a new place."""
-        self._left: defaultdict[Lane, list[int]] = defaultdict(list)
+        self._left: defaultdict[KeyLane, list[int]] = defaultdict(list)
         """The offsets that have left the backlog, and that their lane still lists."""
         self._keys_peak = 0
         """The most keys since the dictionaries were last shrunk."""
@@ -67,15 +67,15 @@ class Lanes:
         self._size_bytes = 0
         self._report()
 
-    def find(self, priority: int, key: int) -> Lane | None:
+    def find(self, priority: int, key: int) -> KeyLane | None:
         line = self.lines.get(priority)
         return None if line is None else line.lanes.get(key)
 
-    def _create(self, priority: int, key: int) -> Lane:
+    def _create(self, priority: int, key: int) -> KeyLane:
         if (line := self.lines.get(priority)) is None:
             line = Line(self._backlogs.of(priority))
             self.lines[priority] = line
-        lane = Lane(key, line.next_turn(is_new=True))
+        lane = KeyLane(key, line.next_turn(is_new=True))
         line.lanes[key] = lane
         self.waiting.setdefault(key, 0)
         self._keys_peak = max(self._keys_peak, len(self.waiting))
@@ -93,12 +93,12 @@ class Lanes:
         if lane.rank is None:
             self._changed.add(key)
 
-    def remove_listed(self, lane: Lane, offset: int) -> None:
+    def remove_listed(self, lane: KeyLane, offset: int) -> None:
         """A message is no longer in the backlog. The lane need not list it."""
         self._left[lane].append(offset)
         self._changed.add(lane.key)
 
-    def remove_below(self, lane: Lane, offset: int) -> None:
+    def remove_below(self, lane: KeyLane, offset: int) -> None:
         """The backlog has no message below this offset."""
         if (first := lane.first_listed()) is not None and first < offset:
             self._size_bytes -= OFFSET_BYTES * lane.discard_below(offset)
@@ -112,18 +112,18 @@ class Lanes:
         self.ready.add(message.offset)
         self._changed.add(key)
 
-    def remove_ready(self, lane: Lane, offset: int) -> None:
+    def remove_ready(self, lane: KeyLane, offset: int) -> None:
         lane.remove_ready(offset)
         self.ready.remove(offset)
         self._changed.add(lane.key)
 
     # Their order.
 
-    def is_blocked(self, lane: Lane) -> bool:
+    def is_blocked(self, lane: KeyLane) -> bool:
         """With `ordered_by_key`: whether its messages in the backlog must wait for an open one."""
         return self._backlogs.ordered and self._table.is_busy(lane.key)
 
-    def serve(self, line: Line, lane: Lane, offset: int) -> None:
+    def serve(self, line: Line, lane: KeyLane, offset: int) -> None:
         """A ready message is leased. Its line is up to date at once, and the rest at the next `refresh`."""
         self.remove_ready(lane, offset)
         line.end_turn(lane)
@@ -165,7 +165,7 @@ class Lanes:
             self._shrink()
             self._report()
 
-    def _place(self, line: Line, lane: Lane, is_allowed: bool) -> int:
+    def _place(self, line: Line, lane: KeyLane, is_allowed: bool) -> int:
         """Give it a place if it may be served, or delete it if it is empty. Returns its count."""
         key = lane.key
         lane.rank = None

@@ -7,7 +7,7 @@ offset order, so that neighbours share a read.
 from collections.abc import Iterator
 from heapq import heapify, heappop, heappush
 
-from quorumlog.node.queues.fair.lane import Lane, Rank
+from quorumlog.node.queues.fair.lane import KeyLane, Rank
 from quorumlog.node.queues.priorities.backlog import PriorityBacklog
 from quorumlog.node.util.lazy_heap import STALE_MIN
 
@@ -17,7 +17,7 @@ class Line:
 
     def __init__(self, backlog: PriorityBacklog) -> None:
         self.backlog = backlog
-        self.lanes: dict[int, Lane] = {}
+        self.lanes: dict[int, KeyLane] = {}
         """By key hash: the lanes that have a waiting message."""
         self._round = 0
         """The latest round in which a lane was served."""
@@ -32,13 +32,13 @@ class Line:
         """A turn in the next round. Each round has two numbers, so that new keys begin it."""
         return 2 * (self._round + 1) + (0 if is_new else 1)
 
-    def end_turn(self, lane: Lane) -> None:
+    def end_turn(self, lane: KeyLane) -> None:
         """The lane has been served."""
         if lane.turn // 2 > self._round:
             self._round = lane.turn // 2
         lane.turn = self.next_turn(is_new=False)
 
-    def place(self, lane: Lane, leases: int, offset: int) -> None:
+    def place(self, lane: KeyLane, leases: int, offset: int) -> None:
         """Give a lane its place, by the leases of its key and the offset of its next message."""
         heap = self._opened if lane.ready_count else self._working if leases else self._idle
         lane.rank = (leases, lane.turn, offset, lane.key)
@@ -46,21 +46,21 @@ class Line:
         if len(heap.ranks) > heap.length_max:
             heap.drop_stale(self.lanes)
 
-    def first(self) -> Lane | None:
+    def first(self) -> KeyLane | None:
         """The lane whose turn it is."""
         return self._first_of(self._opened.ranks, self._working.ranks, self._idle.ranks)
 
-    def first_opened(self) -> Lane | None:
+    def first_opened(self) -> KeyLane | None:
         """The first of the lanes whose next message is open."""
         return self._first_of(self._opened.ranks)
 
-    def take_unopened(self) -> Iterator[Lane]:
+    def take_unopened(self) -> Iterator[KeyLane]:
         """The lanes whose next message is in the backlog, in order. Each loses its place, and must get a new one."""
         while (lane := self._first_of(self._working.ranks, self._idle.ranks)) is not None:
             lane.rank = None
             yield lane
 
-    def _first_of(self, *heaps: list[Rank]) -> Lane | None:
+    def _first_of(self, *heaps: list[Rank]) -> KeyLane | None:
         while True:
             first: list[Rank] = []
             for heap in heaps:
@@ -68,7 +68,8 @@ class Line:
                     first = heap
             if not first:
                 return None
-            _, _, _, key = rank = first[0]
+            rank = first[0]
+            _, _, _, key = rank
             if (lane := self.lanes.get(key)) is not None and lane.rank is rank:
                 return lane
             heappop(first)
@@ -87,7 +88,7 @@ class _Heap:
         self.length_max = STALE_MIN
         """With more entries, the stale ones are dropped."""
 
-    def drop_stale(self, lanes: dict[int, Lane]) -> None:
+    def drop_stale(self, lanes: dict[int, KeyLane]) -> None:
         self.ranks = [rank for rank in self.ranks if (lane := lanes.get(rank[-1])) is not None and lane.rank is rank]
         heapify(self.ranks)
         self.length_max = max(2 * len(self.ranks), len(lanes)) + STALE_MIN

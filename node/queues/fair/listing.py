@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from quorumlog.common.queues.key_hashes import NO_KEY, hash_of_key
 from quorumlog.node.queues.backlog import Backlogs
-from quorumlog.node.queues.fair.lane import LANE_BYTES, OFFSET_BYTES, Lane
+from quorumlog.node.queues.fair.lane import LANE_BYTES, OFFSET_BYTES, KeyLane
 from quorumlog.node.queues.fair.lanes import Lanes
 from quorumlog.node.queues.log import BatchedLog, Decode, QueueLog, Row
 from quorumlog.node.queues.scanner import SCAN_TURN
@@ -18,7 +18,7 @@ PIECE: Final = 128
 """The records or lanes of one `run_piece`."""
 
 
-class _Stretch(NamedTuple):
+class _UndecodedRead(NamedTuple):
     """A part of the log that was read, and is decoded piece by piece."""
 
     offsets: range
@@ -27,7 +27,7 @@ class _Stretch(NamedTuple):
     """The number of compactions when it was read."""
 
 
-class Listing:
+class BacklogListing:
     """It stops while the lanes have no memory left. The later messages then wait, and are listed in order."""
 
     def __init__(self, lanes: Lanes, backlogs: Backlogs, log: QueueLog) -> None:
@@ -36,11 +36,11 @@ class Listing:
         self._log = log
         self._batches = log if isinstance(log, BatchedLog) else None
         """None if the log is in memory, or reads single records anyway."""
-        self._stretch: _Stretch | None = None
+        self._stretch: _UndecodedRead | None = None
         """Only during the partition's turn. Decoding a whole read at once would hold up the node's other work."""
         self._end = 0
         """The lanes list all messages in the backlog below this offset."""
-        self._unswept: list[tuple[int, Lane]] = []
+        self._unswept: list[tuple[int, KeyLane]] = []
         """With their priority: the lanes that may list records that retention has deleted."""
         self._must_sweep = False
         """Whether retention has deleted messages since `_unswept` was filled."""
@@ -148,7 +148,7 @@ class Listing:
         return self._stretch is not None
 
     def _on_read(self, start: int, end: int, decode: Decode) -> None:
-        self._stretch = _Stretch(range(start, max(end, start + 1)), decode, self._log.passes)
+        self._stretch = _UndecodedRead(range(start, max(end, start + 1)), decode, self._log.passes)
 
     def _add(self, offsets: Sequence[int], rows: list[Row]) -> None:
         backlogs = self._backlogs

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final
 
 from quorumlog.node.queues.backlog import Backlogs
-from quorumlog.node.queues.fair.lane import Lane
+from quorumlog.node.queues.fair.lane import KeyLane
 from quorumlog.node.queues.fair.line import Line
 from quorumlog.node.queues.log import NO_RECORD, BatchedLog, Decode, QueueLog, Row
 from quorumlog.node.queues.priorities.kept import KeptBudget, KeptRecords
@@ -74,7 +74,7 @@ class LaneReader:
             return 0
         return min(WANTED_MAX, 1 + fitting // max(1, len(line.lanes)))
 
-    def want(self, line: Line, lanes: list[Lane]) -> None:
+    def want(self, line: Line, lanes: list[KeyLane]) -> None:
         """These lanes are about to be served."""
         if not (depth := self._depth(line)):
             return
@@ -97,7 +97,8 @@ class LaneReader:
         """Like `read`, for a message that is delivered after the next commit. Raises NotLoaded."""
         if (row := self._from_kept(line, offset)) is not None:
             return row
-        record, appended_ms = row = self.read(line, offset)
+        row = self.read(line, offset)
+        record, appended_ms = row
         if len(line.lanes) > CACHED_LANES_MAX and self._batches is not None and record is not NO_RECORD:
             self._check_passes()
             self._kept.add(line.backlog.priority, record, appended_ms)

@@ -21,7 +21,7 @@ class RunningKeys:
         self.counts: dict[int, int] = {}
         """By key: how many of its messages are leased. None is zero."""
         self.changed: set[int] = set()
-        """The keys whose count, or whose answer from `allows`, may have changed. `Turns` empties it."""
+        """The keys whose count, or whose answer from `allows`, may have changed. `KeyTurns` empties it."""
         self.limit = UNLIMITED
         """The queue's `max_running_per_key`."""
         self._paused: Container[int] = ()

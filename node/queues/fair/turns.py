@@ -1,7 +1,8 @@
 """With `fair_by_key`: which key's message goes next. All of this is in the leader's memory.
 
-`Listing` sorts the backlog into `Lanes`, and a `Line` keeps those of one priority in order. `RunningKeys` says which
-may be served. The chosen message is usually not at the cursor, so `Opener` opens it first, and `LaneReader` reads it.
+`BacklogListing` sorts the backlog into `Lanes`, and a `Line` keeps those of one priority in order. `RunningKeys` says
+which may be served. The chosen message is usually not at the cursor, so `Opener` opens it first, and `LaneReader` reads
+its record.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -14,7 +15,7 @@ from quorumlog.node.queues.backlog import Backlogs
 from quorumlog.node.queues.capacity import FULL_RETRY_SECONDS, NodeUsage
 from quorumlog.node.queues.fair.busiest import BusiestKeys, KeyLoad, largest, loads_of
 from quorumlog.node.queues.fair.lanes import Lanes
-from quorumlog.node.queues.fair.listing import Listing
+from quorumlog.node.queues.fair.listing import BacklogListing
 from quorumlog.node.queues.fair.opener import Opener
 from quorumlog.node.queues.fair.reader import LaneReader
 from quorumlog.node.queues.fair.running import RunningKeys, key_of
@@ -29,7 +30,7 @@ AWAIT_LISTING_SECONDS: Final = 1.0
 """Deliveries wait so long for the listing of a small backlog, so that even the first ones are fair."""
 
 
-class Turns:
+class KeyTurns:
     """The turns of one queue's keys on one partition; `wake(seconds)` schedules its dispatcher's next run.
 
     It is the `BacklogObserver` and the `TableObserver` of the queue until it is closed.
@@ -53,7 +54,7 @@ class Turns:
         self._wake = wake
         self.running = RunningKeys()
         self._lanes = Lanes(table, backlogs, self.running, usage)
-        self._listing = Listing(self._lanes, backlogs, log)
+        self._listing = BacklogListing(self._lanes, backlogs, log)
         self._reader = LaneReader(backlogs, log, usage.kept)
         self._opener = Opener(self._lanes, self._reader, table, backlogs, log)
         self._unknown = UnknownKeys(table, backlogs)
