@@ -5,7 +5,8 @@ is inferred: it has reached every message up to the newest that it has settled. 
 so a client may keep any number of long jobs running.
 
 A client that settles nothing is either busy, or waits for more before it acks. Those look the same. So it gets more,
-slowly at first, which costs a busy one little and lets the other finish.
+slowly at first, which costs a busy one little and lets the other finish. That ends at the limit that it has set, or
+else at MODEST_PREFETCH_MAX: a client with slow jobs must not end up with the whole backlog.
 """
 
 from collections import deque
@@ -20,6 +21,8 @@ RESERVE_SECONDS: Final = 0.05
 """A client gets this much work in advance, because a round trip would cost more than a quick job."""
 STEP_SECONDS: Final = 0.5
 """How often a client that settles nothing gets more."""
+STALLED_STEPS: Final = 20
+"""A client that has settled nothing for so many steps may be waiting for more than it can get."""
 IDLE_SECONDS: Final = 1.0
 """After this long without a message, a client's earlier speed no longer counts: the next jobs may be slow."""
 GAP_WEIGHT: Final = 1 / 8
@@ -53,12 +56,17 @@ class FairPrefetch:
         self._silent_since = now
         """The latest settlement, or the end of an idle time."""
         self._step_count = 0
-        """How often it has got more since the latest settlement."""
+        """How many steps have found it silent since the latest settlement."""
 
     @property
     def room(self) -> int:
         """How many more messages it may get now."""
         return max(0, self._ahead_max - len(self._ahead))
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether it has long been without room, and has settled nothing."""
+        return self._step_count >= STALLED_STEPS
 
     def forget_speed_if_idle(self, now: float) -> None:
         """Call it before deliveries."""
@@ -87,8 +95,12 @@ class FairPrefetch:
         self._silent_since = now
         self._step_count = 0
 
-    def step(self, now: float) -> None:
-        """Raise the limit if the client may be waiting for more. Call it every STEP_SECONDS while there is no room."""
+    def step(self, now: float, own_limit: int) -> None:
+        """Raise the limit if the client may be waiting for more. Call it every STEP_SECONDS while there is no room.
+
+        `own_limit` is the prefetch limit that the client has set, or 0.
+        """
         if not self.room and now >= self._silent_since + STEP_SECONDS + 2 * (self._mean_gap or 0):
             self._step_count += 1
-            self._ahead_max += ceil(self._step_count**2 / 4)
+            raised = min(self._ahead_max + ceil(self._step_count**2 / 4), max(own_limit, MODEST_PREFETCH_MAX))
+            self._ahead_max = max(self._ahead_max, raised)

@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 import pytest
 
 from quorumlog.chaos.sim.clients.amqp.client import publish_frames
-from quorumlog.node.amqp.fair_prefetch import AHEAD_MIN
+from quorumlog.node.amqp.fair_prefetch import AHEAD_MIN, MODEST_PREFETCH_MAX
 from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
@@ -122,6 +122,17 @@ def test_a_consumer_that_acks_in_batches_waits_only_for_its_first_and_one_withou
         reader.send(*basic_ack(last, multiple=True))
         world.run(0.3)
         assert len(reader.deliveries) >= last + 50
+
+
+@pytest.mark.parametrize(("prefetch", "held", "warning_count"), [(0, MODEST_PREFETCH_MAX, 1), (250, 250, 0)])
+def test_a_consumer_that_acks_nothing_gets_no_more_than_a_modest_limit_or_its_own(prefetch, held, warning_count):
+    world, writer, reader = with_queue()
+    alter(world, fair_by_key=True)
+    publish(writer, "a", 300)
+    reader.consume(prefetch=prefetch)
+    world.run(15)
+    assert len(reader.deliveries) == held
+    assert sum("basic.qos" in warning for warning in reader.warnings) == warning_count
 
 
 def test_celery_tasks_wait_for_their_time_in_the_queue_and_not_within_the_limit_of_their_key():

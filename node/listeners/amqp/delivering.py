@@ -54,6 +54,8 @@ class Consumer:
     """Set while its queue is fair, unless its own prefetch limit is low enough."""
     awaits_step: bool = False
     """A timer will call `fair_prefetch.step`."""
+    was_warned: bool = False
+    """The log has said once that its fair queue needs other settings of it."""
     active: bool = False
     """True from consume-ok until the consumer is cancelled."""
     partitions: deque[Subscription] = field(default_factory=deque)
@@ -163,11 +165,21 @@ class Delivering:
         def step() -> None:
             consumer.awaits_step = False
             if consumer.active and consumer.fair_prefetch is not None:
-                consumer.fair_prefetch.step(self._client.clock.now())
+                own_limit = max(consumer.prefetch, self.global_prefetch)
+                consumer.fair_prefetch.step(self._client.clock.now(), own_limit)
+                if consumer.fair_prefetch.is_stalled and not own_limit:
+                    problem = f"holds {len(consumer.unacked)} messages, and gets no more until it acks one"
+                    fix = "set its prefetch limit (basic.qos) to its batch size, or to the jobs it runs at once"
+                    self._warn_once(consumer, f"{problem}: {fix}")
                 self.review(consumer)
 
         consumer.awaits_step = True
         self._client.link.call_later(STEP_SECONDS, partial(self._client.defer, step))
+
+    def _warn_once(self, consumer: Consumer, problem: str) -> None:
+        if not consumer.was_warned:
+            consumer.was_warned = True
+            self._client.link.warn(f"a consumer of the fair queue {consumer.queue.name!r} {problem}")
 
     def _deliver(self, subscription: Subscription, consumer: Consumer, now: float, limiter: UserLimiter | None) -> bool:
         if consumer.fair_prefetch is not None:
