@@ -111,11 +111,10 @@ def test_a_late_key_overtakes_whatever_prefetch_a_consumer_asks_for(prefetch, is
     assert len(reader.deliveries) == 303
 
 
-def test_a_consumer_that_acks_in_batches_waits_only_for_its_first_and_one_without_acks_is_refused():
+def test_a_consumer_that_acks_in_batches_waits_only_for_its_first():
     world, writer, reader = with_queue()
     alter(world, fair_by_key=True)
     publish(writer, "a", 150)
-    assert writer.call(*basic_consume("t", b"c", no_ack=True)).reply_code == 406
     reader.consume()
     reader.bodies(50)
     for last in 50, 100:
@@ -133,6 +132,22 @@ def test_a_consumer_that_acks_nothing_gets_no_more_than_a_modest_limit_or_its_ow
     world.run(15)
     assert len(reader.deliveries) == held
     assert sum("basic.qos" in warning for warning in reader.warnings) == warning_count
+
+
+def test_a_consumer_without_acks_gets_the_keys_in_turn_and_is_refused_only_by_a_limit_on_keys():
+    world, writer, reader = with_queue()
+    alter(world, fair_by_key=True)
+    publish(writer, "a", 200)
+    publish(writer, "b", 3)
+    assert reader.call(*basic_consume("t", b"c", no_ack=True)).name == "Basic.ConsumeOk"
+    assert reader.bodies(203)[:10].count(b"b") == 3
+    world.run(1)
+    assert (stats(world).leased, stats(world).ready, reader.warnings) == (0, 0, [])
+    alter(world, max_running_per_key=1)
+    publish(writer, "a", 3)
+    reader.bodies(206)
+    assert sum("max_running_per_key" in warning for warning in reader.warnings) == 1
+    assert writer.call(*basic_consume("t", b"c", no_ack=True)).reply_code == 406
 
 
 def test_celery_tasks_wait_for_their_time_in_the_queue_and_not_within_the_limit_of_their_key():

@@ -132,8 +132,8 @@ class Consuming:
                 check_flow_control(queue.name, self._prefetch, self.delivering.global_prefetch, no_ack=no_ack)
                 await self._flush_publishes()  # "next" comes after what this channel has published
                 await self.flush()
-            if no_ack and self._session.fair_policy(queue) is not None:
-                problem = f"queue {queue.name!r:.80} is fair, and a consumer without acks would take its whole backlog"
+            if no_ack and (policy := self._session.fair_policy(queue)) and policy.max_running_per_key:
+                problem = f"queue {queue.name!r:.80} has max_running_per_key, which counts unacknowledged messages"
                 raise AmqpError(ReplyCode.PRECONDITION_FAILED, f"{problem}: turn auto-ack off, and ack after the work")
             consumer = Consumer(queue, permit, tag, no_ack, exclusive, self._prefetch, priority, stream, timeout_ms)
             consumer.began_modest = is_modest(self._prefetch, self.delivering.global_prefetch)

@@ -150,10 +150,10 @@ class Delivering:
     def _follow_fairness(self, consumer: Consumer, now: float) -> None:
         """A queue can become fair, or stop being so, while it has consumers."""
         policy = self._client.session.fair_policy(consumer.queue)
-        if policy is not None and consumer.fair_policy is None and consumer.no_ack:
+        if policy is not None and policy.max_running_per_key and consumer.no_ack:
             # Closing its channel would lose what the client has buffered, which counts as acknowledged.
-            problem = f"queue {consumer.queue.name!r} has become fair, but this consumer does not acknowledge"
-            self._client.link.warn(f"{problem}: it takes the whole backlog, and will be refused when it starts again")
+            problem = "evades the new max_running_per_key, and will be refused when it starts again"
+            self._warn_once(consumer, f"{problem}: turn auto-ack off, and ack after the work")
         consumer.fair_policy = policy
         has_own_limit = consumer.began_modest and (consumer.prefetch or self.global_prefetch)
         if consumer.fair_policy is None or consumer.no_ack or has_own_limit:
