@@ -54,6 +54,7 @@ nav:
       - Queues and topics:
           - Work queues: messaging/queues.md
           - Rate limits and keys: messaging/queue-limits.md
+          - Fair queues: messaging/fair-queues.md
           - Find, retry and remove: messaging/finding.md
           - Workers: messaging/workers.md
           - Long jobs: messaging/long-jobs.md

@@ -91,6 +91,7 @@ API: Final = (
     Endpoint("GET", _QUEUE, queues.describe, "vhost"),
     Endpoint("PATCH", _QUEUE, queues.alter, f"vhost expected {queues.SETTING_PARAMETERS} {_GUARD}"),
     Endpoint("DELETE", _QUEUE, queues.delete, f"vhost {_GUARD}"),
+    Endpoint("POST", f"{_QUEUE}/resume", queues.resume, "vhost"),
     Endpoint("POST", f"{_QUEUE}/redrive", queue_changes.redrive, f"{queue_changes.PARAMETERS} limit to"),
     Endpoint("POST", f"{_QUEUE}/retry-dead-letter", queue_changes.retry_dead_letter, f"vhost {_PLACE} to"),
     Endpoint("POST", f"{_QUEUE}/delete-dead-letter", queue_changes.delete_dead_letter, f"vhost {_PLACE} dry_run"),

@@ -82,6 +82,7 @@ def _queue_needs(page: Mapping[str, Any]) -> Needs:
     needs = {
         f"DELETE {own}": [Step("delete_queue", resource)],
         f"PATCH {own}": [Step("alter_queue", resource), Step("alter_queue_tags", resource)],
+        f"POST {own}/resume": [Step("resume_queue", resource)],
         f"POST {own}/purge": [Step("purge_queue", resource)],
         f"POST {own}/delete-dead-letter": [Step("purge_queue", resource)],
     }

@@ -18,7 +18,7 @@ from quorumlog.console.errors import invalid
 from quorumlog.console.figures.queue_rates import Rates
 from quorumlog.console.handlers import amqp, connections, jobs
 from quorumlog.console.handlers.editing import Edit
-from quorumlog.console.handlers.operating import guard_of, preview_json, with_losses
+from quorumlog.console.handlers.operating import guard_of, preview_json, warnings_json, with_losses
 from quorumlog.core.queues.setting_kinds import COUNT, QUEUE, TAGS
 from quorumlog.core.queues.settings import SETTING_NAMES, SETTINGS, QueueChanges, info_of
 from quorumlog.errors import Retriable
@@ -26,7 +26,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.tools.operations.messages.routes import Routes, dead_letter_route
 from quorumlog.tools.operations.messages.sending import plain_tags
 from quorumlog.tools.operations.queue_counts import CountedQueue, Watcher, describe_queue, list_queues
-from quorumlog.tools.operations.queues import alter_queue, create_queue, delete_queue, read_for_altering
+from quorumlog.tools.operations.queues import alter_queue, create_queue, delete_queue, read_for_altering, resume_queue
 from quorumlog.util.clock import monotonic, wall_ms
 
 SETTING_PARAMETERS: Final = " ".join(SETTING_NAMES)
@@ -248,6 +248,12 @@ async def alter(account: Account, arguments: Arguments, name: str) -> Json:
     info = (await edit.apply(lambda old: change(expected=old.policy))).value.info
     assert info is not None
     return asdict(info)
+
+
+async def resume(account: Account, arguments: Arguments, name: str) -> Json:
+    """End the pauses that jobs have asked for."""
+    result = await resume_queue(account.client, guard_of(arguments), name, arguments.vhost())
+    return {"ended": result.value} | warnings_json(result)
 
 
 async def delete(account: Account, arguments: Arguments, name: str) -> Json:

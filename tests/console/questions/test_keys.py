@@ -28,3 +28,6 @@ def test_the_command_and_the_console_show_the_keys(browser, visit, client, run):
     browser.click("nav a", "Keys")
     browser.find("#keys td", "<b>big</b>")
     assert browser.texts("#keys td:nth-child(2)") == ["7", "1", "0"]
+    browser.click("button", "End all pauses")
+    browser.confirm("Pauses ended: 1")
+    assert client.queues.describe("tenants").paused_keys == 0
