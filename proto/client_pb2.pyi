@@ -4511,6 +4511,7 @@ class Loss(_message.Message):
     IS_DEAD_LETTERED_FIELD_NUMBER: _builtins.int
     BEFORE_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
+    IS_TRANSIENT_FIELD_NUMBER: _builtins.int
     kind: Global___Loss.Kind.ValueType
     owner: Global___Loss.Owner.ValueType
     """whose loss it is"""
@@ -4526,6 +4527,8 @@ class Loss(_message.Message):
     """for a counted kind: when or how it is lost, to end a sentence with"""
     is_dead_lettered: _builtins.bool
     """the messages leave their queue as dead letters, and are not dropped"""
+    is_transient: _builtins.bool
+    """the owner is a transient queue, which comes and goes with its clients"""
     @_builtins.property
     def before(self) -> Global___Loss.Settings: ...
     @_builtins.property
@@ -4544,10 +4547,11 @@ class Loss(_message.Message):
         is_dead_lettered: _builtins.bool = ...,
         before: Global___Loss.Settings | None = ...,
         after: Global___Loss.Settings | None = ...,
+        is_transient: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "before", b"before"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "before", b"before", "count", b"count", "is_dead_lettered", b"is_dead_lettered", "is_named", b"is_named", "kind", b"kind", "name", b"name", "owner", b"owner", "precision", b"precision", "reason", b"reason", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "before", b"before", "count", b"count", "is_dead_lettered", b"is_dead_lettered", "is_named", b"is_named", "is_transient", b"is_transient", "kind", b"kind", "name", b"name", "owner", b"owner", "precision", b"precision", "reason", b"reason", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

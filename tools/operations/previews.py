@@ -22,6 +22,10 @@ Loss = pb.Loss
 GROWTH_ALLOWED: Final = 3
 """A confirmation that was outgrown is offered again with room for this many times its growth. Otherwise nothing could
 be confirmed on a busy topic."""
+OWNERS_COUNTED_MAX: Final = 20
+"""For more owners than this, a code bounds the sum of their messages, so that it stays short enough to pass on."""
+LINES_PER_KIND_MAX: Final = 20
+"""Further losses of one kind share a line, so that they do not bury those of another kind."""
 _SHOWN_IN_ERROR: Final = 5
 _MESSAGES: Final = (Loss.RECORDS, Loss.JOBS, Loss.RETRYING, Loss.UNREAD, Loss.UNARCHIVED, Loss.DELAYED)
 """The kinds whose counts change while the cluster works."""
@@ -147,11 +151,13 @@ class Preview:
 
     def _counts(self) -> list[int]:
         """The counts of messages, in a fixed order. A job that begins to retry is no new one."""
+        rows = [row for row in self.rows if row.kind in _MESSAGES]
+        is_summed = len({_lasting_name(row) for row in rows}) > OWNERS_COUNTED_MAX
         counts = Counter[tuple[int, int, str, str]]()
-        for row in self.rows:
-            if row.kind in _MESSAGES:
-                kind = Loss.JOBS if row.kind == Loss.RETRYING else row.kind
-                counts[kind, row.owner, row.name, row.topic] += row.count
+        for row in rows:
+            kind = Loss.JOBS if row.kind == Loss.RETRYING else row.kind
+            name, topic = ("", "") if is_summed else (_lasting_name(row), row.topic)
+            counts[kind, row.owner, name, topic] += row.count
         return [counts[key] for key in sorted(counts)]
 
     def _unnamed(self) -> list[Loss]:
@@ -169,10 +175,9 @@ class Preview:
         """
         at_stake = [row for row in self.rows if row.kind != Loss.CHANGE]
         owners = {
-            (row.kind, row.owner, row.name, row.topic, 0 if row.kind in _MESSAGES else row.count, _fate(row))
-            for row in at_stake
+            (row.kind, row.owner, _lasting_name(row), row.topic, _fixed_count(row), _fate(row)) for row in at_stake
         }
-        names = {(_owner_kind(row), row.name) for row in at_stake}
+        names = {(_owner_kind(row), _lasting_name(row)) for row in at_stake}
         changed = [
             one for one in self._differences() if one["owner"] == "policy" or (one["owner"], one["name"]) in names
         ]
@@ -203,6 +208,16 @@ def sentence(row: Loss) -> str:
         topic=f" of topic {row.topic!r}" if row.topic else "",
     )
     return text + row.reason
+
+
+def _lasting_name(row: Loss) -> str:
+    """A code covers all transient queues as one. Otherwise none would hold while clients connect and leave."""
+    return "" if row.is_transient else row.name
+
+
+def _fixed_count(row: Loss) -> int:
+    """A count that must be the same when a code is used."""
+    return 0 if row.kind in _MESSAGES or row.is_transient else row.count
 
 
 def _fate(row: Loss) -> str:
@@ -236,8 +251,24 @@ def _row_json(row: Loss) -> dict[str, Any]:
 
 
 def loss_lines(shown: dict[str, Any]) -> list[str]:
-    """Return a line for each loss in a preview's JSON, to follow "would"."""
-    return [f"{_verb(row)}: {row['text']}" for row in shown["losses"]]
+    """Return the losses in a preview's JSON as lines, to follow "would". Of many alike, the largest get their own."""
+    alike = defaultdict[tuple[str, str, str], list[dict[str, Any]]](list)
+    for row in shown["losses"]:
+        alike[_verb(row), row["kind"], row["owner"]].append(row)
+    lines = []
+    for (verb, kind, owner), rows in alike.items():
+        if len(rows) > LINES_PER_KIND_MAX:
+            rows.sort(key=lambda row: row["count"] or 0, reverse=True)
+        lines += [f"{verb}: {row['text']}" for row in rows[:LINES_PER_KIND_MAX]]
+        if rest := rows[LINES_PER_KIND_MAX:]:
+            has_messages = Loss.Kind.Value(kind.upper()) in _MESSAGES
+            total = f", with {sum(row['count'] for row in rest):,} more in all" if has_messages else ""
+            lines.append(f"{verb}: the like for {len(rest):,} more {_plural(owner, len(rest))}{total}")
+    return lines
+
+
+def _plural(owner: str, count: int) -> str:
+    return owner if count == 1 else "policies" if owner == "policy" else f"{owner}s"
 
 
 def _verb(row: dict[str, Any]) -> str:
@@ -252,7 +283,7 @@ def change_rows(shown: dict[str, Any]) -> list[dict[str, str | None]]:
     for one in shown["differences"]:
         owners[one["owner"], one["setting"], one["old"], one["new"]].append(one["name"])
     return [
-        {"of": f"{kind}{'s' * (len(names) > 1)} {first_few(names)}", "setting": setting, "old": old, "new": new}
+        {"of": f"{_plural(kind, len(names))} {first_few(names)}", "setting": setting, "old": old, "new": new}
         for (kind, setting, old, new), names in owners.items()
     ]
 

@@ -71,7 +71,8 @@ class PolicyLosses:
     async def _on_expiry(self, edit: Edit, expiring: Sequence[pb.AmqpQueue], known: list[Loss]) -> list[Loss]:
         """The queues that would be deleted sooner when unused, and what goes with them beyond the `known` losses."""
         lost_anyway = {(row.kind, row.owner, row.name) for row in known}
-        later = await self._counting.with_edit(replace(edit, removed_queues=[queue.name for queue in expiring]))
+        lasting = [queue.name for queue in expiring if queue.stored_as]  # what a transient one takes along goes anyway
+        later = await self._counting.with_edit(replace(edit, removed_queues=lasting))
         rows = [row for row in later if (row.kind, row.owner, row.name) not in lost_anyway]
         for row in rows:
             row.is_named = False

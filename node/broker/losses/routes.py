@@ -23,7 +23,7 @@ from quorumlog.proto.amqp_fields import decode_table, to_bytes, to_text
 def of_amqp_queue(queue: pb.AmqpQueue, kind: Loss.Kind.ValueType, count: int = 1) -> Loss:
     """What a queue that AMQP has declared would lose."""
     name = queue.stored_as or amqp_resource(queue.vhost, queue.name)
-    return Loss(kind=kind, owner=Loss.QUEUE, name=name, count=count)
+    return Loss(kind=kind, owner=Loss.QUEUE, name=name, count=count, is_transient=not queue.stored_as)
 
 
 def of_exchange(vhost: str, name: str, kind: Loss.Kind.ValueType, count: int = 1) -> Loss:

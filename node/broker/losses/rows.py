@@ -45,9 +45,9 @@ async def counted_together(tasks: TaskRunner, counts: Iterable[Awaitable[list[Lo
 
 def added_up(rows: Iterable[Loss]) -> list[Loss]:
     """One row for each kind and owner, in a fixed order."""
-    sums: dict[tuple[int, int, str, str, str, bool], Loss] = {}
+    sums: dict[tuple[int, int, str, str, str, bool, bool, bool], Loss] = {}
     for row in rows:
-        key = row.kind, row.owner, row.name, row.topic, row.reason, row.is_named
+        key = row.kind, row.owner, row.name, row.topic, row.reason, row.is_named, row.is_dead_lettered, row.is_transient
         if key not in sums:
             sums[key] = copy(row)
             continue

@@ -11,7 +11,7 @@ from quorumlog.tools.notation.positions import Position
 from quorumlog.tools.operations.action import Guard
 from quorumlog.tools.operations.amqp import delete_policy
 from quorumlog.tools.operations.groups import delete_group, reset_group
-from quorumlog.tools.operations.previews import Loss, NotConfirmed, Preview
+from quorumlog.tools.operations.previews import Loss, NotConfirmed, Preview, loss_lines
 from quorumlog.tools.operations.queue_messages import Choice, purge_queue
 from quorumlog.tools.operations.queues import delete_queue
 from quorumlog.tools.operations.quotas import delete_quota
@@ -135,3 +135,16 @@ def test_a_reset_is_refused_before_its_preview_while_the_group_has_a_member():
                 await reset_group(scene.client, DRY_RUN, "g", "t", Position(word="latest"))
 
     play(act, nodes=1)
+
+
+def test_the_losses_of_thousands_of_queues_take_few_lines_and_a_short_code():
+    def over_many(first):
+        rows = [Loss(kind=Loss.JOBS, owner=Loss.QUEUE, name=f"q{n}", count=first + n) for n in range(5000)]
+        return Preview(Call(), [*rows, Loss(kind=Loss.ALTERNATE_ROUTE, owner=Loss.EXCHANGE, name="shop", count=1)])
+
+    shown = over_many(1)
+    largest, *others, rest, route = loss_lines(shown.to_json())
+    assert ("'q4999'" in largest, "4,980" in rest, "'shop'" in route, len(others)) == (True, True, True, 19)
+    assert len(shown.code) < 40
+    assert refusal_of(over_many(0), shown.code) is None
+    assert refusal_of(over_many(2), refusal_of(over_many(2), shown.code)["confirm"]) is None

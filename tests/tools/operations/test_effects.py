@@ -276,3 +276,28 @@ def test_imported_policies_are_previewed_together():
         assert (await client.queues.describe("orders")).ready >= 1
 
     play(act, **LONE_AND_IDLE)
+
+
+def test_a_policy_can_be_confirmed_while_transient_queues_come_and_go():
+    async def act(scene):
+        client = scene.client
+        await orders_with_graveyard(client)
+
+        async def subscribe(name):
+            await client.amqp.declare_queue(name, durable=False, auto_delete=True)
+            await client.amqp.bind("amq.fanout", name)
+
+        await subscribe("orders.reply-1")
+        expiring = policy("idle", {"expires": 60_000, "message-ttl": 1000}, priority=9)
+        preview = await refused(client, amqp.set_policy, expiring)
+        assert ("definition", "orders.reply-1") in to_confirm(preview)
+        await client.amqp.delete_queue("orders.reply-1")
+        await subscribe("orders.reply-2")
+        await subscribe("orders.reply-3")
+        await client.amqp.declare_queue("orders.late")
+        with pytest.raises(NotConfirmed):
+            await amqp.set_policy(client, confirming(preview), expiring)
+        await client.amqp.delete_queue("orders.late")
+        await amqp.set_policy(client, confirming(preview), expiring)
+
+    play(act)
