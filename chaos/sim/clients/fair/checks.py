@@ -100,6 +100,8 @@ class FairChecks(QueueChecks):
             had_one_holder = len(self._messages[QUEUE][offset].deliveries) == 1
             if message is None or message.status is not Status.DELAYED or not had_one_holder:
                 continue
+            if message.not_before_ms <= leader.clock.earlier_wall_ms():
+                continue  # it only waits for the commit of its release
             key_hash = key_hash_of(self.log[offset])
             # Its own pause may be over, and one of its key may have delayed it again.
             holds_all = pause == "queue" and key_hash not in leader.pauses.by_key
