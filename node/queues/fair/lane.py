@@ -2,7 +2,7 @@
 
 from array import array
 from bisect import bisect_left
-from collections.abc import Container
+from collections.abc import Mapping
 from heapq import heappop, heappush
 from typing import Final
 
@@ -90,11 +90,14 @@ class KeyLane:
 
     # Open messages.
 
-    def first_ready(self, valid: Container[int]) -> int:
-        """The lowest of its ready offsets. It must have one, and `valid` tells them from stale ones."""
+    def first_ready(self, keys: Mapping[int, int]) -> int:
+        """The lowest of its ready offsets. It must have one.
+
+        `keys` has the key of each ready offset. That tells stale ones, including those that have moved to another lane.
+        """
         ready = self._ready
         assert ready is not None
-        while ready[0] not in valid:
+        while keys.get(ready[0]) != self.key:
             heappop(ready)
         return ready[0]
 

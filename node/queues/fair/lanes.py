@@ -28,8 +28,8 @@ class Lanes:
         """By priority: the lines that have a lane."""
         self.waiting = Counter[int]()
         """By key hash: the messages in its lanes. It has exactly the keys that have a lane."""
-        self.ready: set[int] = set()
-        """The offsets of the open messages in all lanes: READY ones, and those that were just opened ahead."""
+        self.ready: dict[int, int] = {}
+        """By offset, the key of each open message in a lane: READY ones, and those that were just opened ahead."""
         self._held: dict[int, int] = {}
         """The part of `waiting` whose keys are paused or at their limit."""
         self.held_back = 0
@@ -59,7 +59,7 @@ class Lanes:
         """Drop all lanes."""
         self.lines = {}
         self.waiting = Counter()
-        self.ready = set()
+        self.ready = {}
         self._held = {}
         self.held_back = 0
         self._left.clear()
@@ -109,12 +109,12 @@ class Lanes:
         key = key_of(message)
         lane = self.find(message.priority, key) or self._create(message.priority, key)
         lane.add_ready(message.offset)
-        self.ready.add(message.offset)
+        self.ready[message.offset] = key
         self._changed.add(key)
 
     def remove_ready(self, lane: KeyLane, offset: int) -> None:
         lane.remove_ready(offset)
-        self.ready.remove(offset)
+        del self.ready[offset]
         self._changed.add(lane.key)
 
     # Their order.
