@@ -46,6 +46,7 @@ class Options:
 def draw_options(seed: int) -> Options:
     """Uses its own random stream, so a new option changes no seed's cluster or fault schedule."""
     rng = random.Random(f"options {seed}")
+    fair_rng = random.Random(f"fair {FAIR_SALT} {seed}")
     level = OLDEST_SERVED if rng.random() < 0.35 else NEWEST
     return Options(
         kafka=rng.random() < 0.4,
@@ -56,6 +57,6 @@ def draw_options(seed: int) -> Options:
         messaging=rng.random() < 0.5,
         mqtt=rng.random() < 0.4,
         jobs=rng.random() > 0.5 and level == NEWEST,
-        fair=random.Random(f"fair {FAIR_SALT} {seed}").random() < 0.5 and level == NEWEST,
+        fair=fair_rng.random() < 0.5 and level == NEWEST,
         level=level,
     )

@@ -2,7 +2,6 @@
 
 import random
 from collections import Counter, defaultdict
-from functools import partial
 from math import inf
 
 import pytest
@@ -13,7 +12,6 @@ from quorumlog.node.queues.fair import lanes, opener
 from quorumlog.node.queues.replicated import packing, removed, state
 from quorumlog.node.queues.requests import calls
 from quorumlog.proto import client_pb2 as pb
-from tests.node.queues import test_selection
 from tests.node.queues.rig import Attached, Stream
 
 ORDERS = (
@@ -225,10 +223,3 @@ def test_no_job_is_lost_or_left_behind_and_limits_and_pauses_hold(seed):
     assert queue.log.state.floor() == queue.log.end
     queue.alter(fair_by_key=False, max_running_per_key=0)
     assert history.usage.lane_bytes == 0
-
-
-@pytest.mark.sweep(quick=6)
-@pytest.mark.parametrize("seed", range(200))
-def test_selected_jobs_leave_and_retention_and_new_tags_apply_as_in_any_queue(seed, monkeypatch):
-    monkeypatch.setattr(test_selection, "Attached", partial(Attached, fair_by_key=True))
-    test_selection.check_random_history(random.Random(seed))

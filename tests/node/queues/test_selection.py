@@ -9,6 +9,7 @@ import pytest
 
 from quorumlog.node.metadata.share_groups import SHARE
 from quorumlog.node.queues import backlog, capacity, removals, table
+from quorumlog.node.queues.fair import opener
 from quorumlog.node.queues.replicated import packing, removed, state
 from quorumlog.node.queues.requests import calls
 from quorumlog.node.queues.requests.selection import SelectionStep, check_selection
@@ -45,13 +46,14 @@ def test_exactly_the_selected_messages_leave_and_the_others_keep_their_order(see
         monkeypatch.setattr(module, "BLOCK_OFFSETS", 4)
     monkeypatch.setattr(removed, "BITMAP_OFFSETS", 4)
     monkeypatch.setattr(packing, "PACKED_MAX", 3)
+    monkeypatch.setattr(opener, "AHEAD_MIN", 4)
     for seed in seeds:
-        check_random_history(random.Random(seed))
+        check_random_history(random.Random(seed), fair=seed % 3 == 2)
 
 
-def check_random_history(rng):
+def check_random_history(rng, *, fair):
     kind, follows = rng.choice(({}, {"max_priority": 2}, {"ordered_by_key": True})), rng.random() < 0.4
-    queue = Attached(follows_retention=follows, lease_ms=10**9, max_attempts=0, **kind)
+    queue = Attached(follows_retention=follows, lease_ms=10**9, max_attempts=0, fair_by_key=fair, **kind)
     if not kind and rng.random() < 0.5:
         queue.definition.group_type = SHARE
         queue.fail_over()
