@@ -28,6 +28,11 @@ def check_release(address: str, version: str) -> None:
         )
 
 
+def is_before_0_9(version: str) -> bool:  # until 0.10
+    """Whether a node reports such a release. An empty `version` is not known yet."""
+    return bool(version) and _numbers_of(version) < (0, 9)
+
+
 def check_knows_settings(policy: pb.QueuePolicy, address: str, version: str) -> None:  # until 0.10
     """Raise Fatal if a node of 0.8 would ignore a queue's setting. Later nodes check the feature level themselves."""
     added = {
@@ -36,7 +41,7 @@ def check_knows_settings(policy: pb.QueuePolicy, address: str, version: str) -> 
         "max_running_per_key": policy.max_running_per_key,
     }
     setting = next((name for name, value in added.items() if value), None)
-    if setting and version and _numbers_of(version) < (0, 9):
+    if setting and is_before_0_9(version):
         raise Fatal(
             f"{setting} needs release 0.9, but the node at {address} runs {version[:40]}",
             hint="upgrade all nodes, and then run quorumlog cluster upgrade",

@@ -234,6 +234,19 @@ def test_this_version_restores_a_group_into_nodes_of_the_release(release, make_c
     assert cli(cluster, "consume", "orders", "-g", "billing", "-o", "start", "-n", "1") == "unread\n"
 
 
+def test_this_version_describes_a_queue_of_the_release_and_cannot_make_it_fair(release, make_cluster):
+    cluster = make_cluster(nodes=1)
+    install(cluster.node(1), release)
+    with quorumlog.connect(cluster.up().bootstrap) as client:
+        client.queues.create("jobs")
+        for change in client.queues.create, client.queues.alter:
+            with pytest.raises(quorumlog.Fatal) as refused:
+                change("jobs", fair_by="key")
+            assert refused.value.code == "UNSUPPORTED_VERSION"
+        described = client.queues.describe("jobs")
+    assert (described.fair_by, described.keys) == (None, ())
+
+
 @pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("old", "parts"),

@@ -8,6 +8,7 @@ from typing import Self
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Call, Cluster, Deadline
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.core.arguments import require_queue_name
+from quorumlog.core.versions import is_before_0_9
 from quorumlog.errors import NotAuthorized, UnknownQueue
 from quorumlog.proto import client_pb2 as pb
 
@@ -62,9 +63,12 @@ class RemoteQueue:
         """The counts of each partition, once it uses that version of the tags. For `keys`, see `QueuePartition`."""
 
         async def one(source: pb.QueuePartition) -> pb.QueueStats:
+            async def call(connection: Connection, seconds: float) -> pb.QueueStats:
+                source.keys = 0 if is_before_0_9(connection.version) else keys  # until 0.10: 0.8 refuses the field
+                return await connection.queues.DescribeQueue(source, timeout=seconds)
+
             source.tags_version = tags_version
-            source.keys = keys
-            return await self._ask(source.partition, lambda to, t: to.queues.DescribeQueue(source, timeout=t), deadline)
+            return await self._ask(source.partition, call, deadline)
 
         return await asyncio.gather(*(one(self.source(partition)) for partition in range(self.partitions)))
 
