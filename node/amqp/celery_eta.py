@@ -21,17 +21,22 @@ def postponed_until_ms(record: pb.Record, policy: pb.QueuePolicy, now_ms: int) -
     if not (record.headers and _ETA_AS_TEXT in record.headers[0].value):
         return None
     message = from_record(record, b"")
-    has_limits = policy.HasField("ttl_ms") or policy.HasField("max_length") or policy.HasField("max_bytes")
-    if has_limits or "expiration" in message.properties:
+    if policy.HasField("ttl_ms") or policy.HasField("max_length") or policy.HasField("max_bytes"):
         return None  # the queue could drop it, which a worker would not
-    eta = message.header("eta")
-    if not (isinstance(eta, str) and isinstance(message.header("task"), str)):
+    due_ms = _time_ms(message.header("eta"))
+    if due_ms is None or due_ms <= now_ms + HELD_MS_MAX or not isinstance(message.header("task"), str):
         return None
+    if "expiration" in message.properties:  # Celery derives it from `expires`
+        expires_ms = _time_ms(message.header("expires"))
+        if expires_ms is None or expires_ms <= due_ms + HELD_MS_MAX:
+            return None
+    return due_ms
+
+
+def _time_ms(header: object) -> int | None:
+    """None unless it is a time with a zone. Only the worker knows which zone is meant otherwise."""
     try:
-        due = datetime.fromisoformat(eta)
+        time = datetime.fromisoformat(header) if isinstance(header, str) else None
     except ValueError:
         return None
-    if due.tzinfo is None:  # only the worker knows its time zone
-        return None
-    due_ms = int(due.timestamp() * 1000)
-    return due_ms if due_ms > now_ms + HELD_MS_MAX else None
+    return None if time is None or time.tzinfo is None else int(time.timestamp() * 1000)

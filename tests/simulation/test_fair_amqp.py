@@ -1,6 +1,6 @@
 """Fair queues on a simulated cluster: where their settings go, and what AMQP consumers hold of them."""
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -29,8 +29,9 @@ def settings(world):
     return policy.fair_by_key, policy.max_running_per_key
 
 
-def publish(client, key, count, **headers):
-    properties = encode_properties({"headers": encode_table({"ql-key": key, **headers})})
+def publish(client, key, count, expiration=None, **headers):
+    others = {"expiration": expiration} if expiration else {}
+    properties = encode_properties({"headers": encode_table({"ql-key": key, **headers}), **others})
     client.feed(*publish_frames(str(key).encode(), properties=properties) * count)
     client.world.run(0.1)
 
@@ -155,14 +156,17 @@ def test_celery_tasks_wait_for_their_time_in_the_queue_and_not_within_the_limit_
     alter(world, fair_by_key=True, max_running_per_key=1)
     reader.connection._client.product = "py-amqp"
     due = datetime.fromtimestamp(reader.broker.clock.wall_ms() / 1000 + 4, UTC)
-    publish(writer, "a", 3, task="later", eta=due.isoformat())
+    publish(writer, "a", 2, task="later", eta=due.isoformat())
+    expires = due + timedelta(seconds=56)
+    publish(writer, "a", 1, expiration=b"60000", task="later", eta=due.isoformat(), expires=expires.isoformat())
     publish(writer, "b", 1, task="odd", eta="soon")
+    publish(writer, "c", 1, expiration=b"4000", task="at its end", eta=due.isoformat(), expires=due.isoformat())
     publish(writer, "a", 1, task="now", eta=None)
     reader.consume(prefetch=4)
     world.run(2)
-    assert (sorted(reader.bodies(0)), stats(world).delayed) == ([b"a", b"b"], 3)
-    reader.send(Method.BASIC_ACK, 2, True)
-    reader.bodies(3)
+    assert (sorted(reader.bodies(0)), stats(world).delayed) == ([b"a", b"b", b"c"], 3)
+    reader.send(Method.BASIC_ACK, 3, True)
+    reader.bodies(4)
     assert abs(reader.broker.clock.wall_ms() / 1000 - due.timestamp()) < 1
-    work_in_order(reader, 3, 3, 0.01)
+    work_in_order(reader, 4, 3, 0.01)
     assert not any(redelivered for _, redelivered, _ in reader.deliveries)
