@@ -40,6 +40,8 @@ def act(context, *steps):
             raise Reject("never")
         case "pause":
             raise RetryLater(1, pause="queue")
+        case "pause without an end":
+            raise RetryLater(None)
         case "send":
             producer().send("small", bytes(5000))
         case "return an object":

@@ -134,10 +134,10 @@ def test_tasks_follow_their_transaction_priority_and_time(alias, tasks, client):
 
 
 def test_a_task_pauses_its_queue_from_a_child_process_and_loses_no_attempt(tasks):
-    pausing = tasks.act.enqueue("pause", "pause", "raise", "done")
+    pausing = tasks.act.enqueue("pause", "pause", "pause without an end", "done")
     other = tasks.echo.enqueue()
     with working("--backend default --processes 1 --prefetch 2"):
-        assert outcome(pausing) == ("SUCCESSFUL", 4, [OSError])
+        assert outcome(pausing) == ("SUCCESSFUL", 4, [InvalidRequest])
         assert outcome(other) == ("SUCCESSFUL", 1, [])
     assert other.started_at >= pausing.started_at + timedelta(seconds=0.9)
 
