@@ -72,7 +72,7 @@ def losses_json(arguments: argparse.Namespace, preview: Preview | None) -> dict[
     if not arguments.dry_run:
         return {}
     shown = preview.to_json() if preview else {}
-    return {"dry_run": True} | shown | ({"exactly": preview.code} if preview and preview.losses else {})
+    return {"dry_run": True} | shown | ({"exactly": preview.code} if preview and not preview.is_harmless else {})
 
 
 def print_losses(arguments: argparse.Namespace, preview: Preview | None) -> None:
@@ -83,7 +83,7 @@ def print_losses(arguments: argparse.Namespace, preview: Preview | None) -> None
         print(printable(line))
     if preview.confirmation is not None:
         print(f"that is more than the command names, so it needs {CONFIRM_OPTION.format(preview.confirmation)}")
-    elif preview.losses:
+    elif not preview.is_harmless:
         print(f"to destroy no more than that, add {CONFIRM_OPTION.format(preview.code)}")
 
 

@@ -9,7 +9,7 @@ from typing import Any, Final
 from quorumlog.aio.managing.mqtt import MqttSession, RetainedMessage
 from quorumlog.cli.arguments import add_common, argument_type, duration, not_empty, period, with_client
 from quorumlog.cli.errors import UsageError
-from quorumlog.cli.losses import add_dry_run
+from quorumlog.cli.losses import add_confirm, add_dry_run, report_losses
 from quorumlog.cli.operating import perform
 from quorumlog.cli.output import Cell, print_json, print_table
 from quorumlog.cli.parser import utf8
@@ -55,6 +55,7 @@ def mqtt(parser: argparse.ArgumentParser) -> None:
         one.add_argument("--limit", type=count, metavar="N", help="only the first N")
     for one in end, clear:
         add_dry_run(one, "only count them")
+        add_confirm(one)
 
 
 def _add_subcommand(
@@ -141,13 +142,12 @@ def _end(client: Client, arguments: argparse.Namespace) -> None:
     conditions = _session_conditions(arguments)
     if not (conditions or arguments.all):
         raise UsageError("no session was selected", "add a condition such as --for-user or --offline-for, or --all")
-    count = perform(client, arguments, end_sessions, conditions, everything=arguments.all).value.count
-    if arguments.output == "json":
-        print_json({"ended": count, "dry_run": arguments.dry_run})
-    else:
-        offline_for = arguments.offline_for
-        away = f", offline for at least {in_words(offline_for.total_seconds())}" if offline_for else ""
-        print("would end" if arguments.dry_run else "ended", counted(count, "session") + away)
+    result = perform(client, arguments, end_sessions, conditions, everything=arguments.all)
+    count = result.value.count
+    offline_for = arguments.offline_for
+    away = f", offline for at least {in_words(offline_for.total_seconds())}" if offline_for else ""
+    text = f"{'would end' if arguments.dry_run else 'ended'} {counted(count, 'session')}{away}"
+    report_losses(arguments, result.preview, {"ended": count, "dry_run": arguments.dry_run}, text)
 
 
 def _list_retained(client: Client, arguments: argparse.Namespace) -> None:
@@ -168,8 +168,7 @@ def _clear(client: Client, arguments: argparse.Namespace) -> None:
     user = arguments.for_user
     if arguments.filter is None and user is None:
         raise UsageError("no message was selected", "add a filter such as 'devices/7/#', or --for-user")
-    count = perform(client, arguments, clear_retained, arguments.filter, user).value.count
-    if arguments.output == "json":
-        print_json({"cleared": count, "dry_run": arguments.dry_run})
-    else:
-        print("would clear" if arguments.dry_run else "cleared", counted(count, "retained message"))
+    result = perform(client, arguments, clear_retained, arguments.filter, user)
+    count = result.value.count
+    text = f"{'would clear' if arguments.dry_run else 'cleared'} {counted(count, 'retained message')}"
+    report_losses(arguments, result.preview, {"cleared": count, "dry_run": arguments.dry_run}, text)

@@ -23,7 +23,7 @@ async def end_sessions(
 ) -> Result[Matches[MqttSession]]:
     """End the sessions that meet the `conditions` of `client.mqtt.sessions`. `everything` permits giving none."""
 
-    async def find(limit: int) -> dict[str, MqttSession]:
+    async def find(limit: int | None) -> dict[str, MqttSession]:
         found = await client.mqtt.sessions(**conditions, limit=limit, timeout=guard.timeout)
         return {fingerprint(session.user, session.client_id, session.online): session for session in found}
 
@@ -54,7 +54,7 @@ async def clear_retained(
 ) -> Result[Matches[RetainedInfo]]:
     """Clear the retained messages that match a filter, that a user has published, or both."""
 
-    async def find(limit: int) -> dict[str, RetainedInfo]:
+    async def find(limit: int | None) -> dict[str, RetainedInfo]:
         found = await client.mqtt._list_retained(pattern, user, limit, guard.timeout)
         return {fingerprint(one.topic, one.user, one.size_bytes, one.payload, one.payload_crc): one for one in found}
 

@@ -73,6 +73,11 @@ class Preview:
         return sorted(real, key=lambda row: row.is_named)
 
     @property
+    def is_harmless(self) -> bool:
+        """Whether it destroys nothing that a code could cover."""
+        return not self.losses and self.subject is None
+
+    @property
     def code(self) -> str:
         """What confirms this, and no more."""
         return self._code_with(room=0)
@@ -135,8 +140,7 @@ class Preview:
         if confirmed.digest is None:
             return all(row.kind in _MESSAGES for row in self._unnamed())
         changes_policy = any(row.owner == Loss.POLICY for row in self.rows)
-        is_harmless = not self.losses and self.subject is None and not changes_policy
-        return is_harmless or self._growth(confirmed) == 0
+        return (self.is_harmless and not changes_policy) or self._growth(confirmed) == 0
 
     def _growth(self, confirmed: Confirmation) -> int | None:
         """By how much a count exceeds its limit, at most. None if the confirmation is for something else."""

@@ -18,7 +18,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import Record
 from quorumlog.tools.operations.action import Guard, Result, check_losses, check_shown
 from quorumlog.tools.operations.counted import CountedElsewhere
-from quorumlog.tools.operations.previews import Loss
+from quorumlog.tools.operations.previews import Loss, Preview
 from quorumlog.tools.operations.queue_names import target_named
 from quorumlog.tools.operations.queue_steps import Steps, Taken, take_in_steps
 
@@ -103,10 +103,17 @@ async def purge_queue(
         return await _purge_amqp_queue(client, guard, queue, choice)
     stored = stored_as(queue, name)
     call = losses.purge_queue(stored, retrying=retrying, delayed=delayed)
+    is_filtered = isinstance(choice, Choice) and choice.selects and choice.offsets is None
     if guard.confirm is not None and not guard.dry_run:
-        if choice.selects:
-            raise InvalidRequest("a confirmation is for a purge of all messages", hint="leave it or the filter out")
-        await check_losses(client, guard, call)
+        if is_filtered:
+            dry_run = replace(guard, dry_run=True)
+            counted = await purge_queue(client, dry_run, name, vhost, choice, retrying=retrying, delayed=delayed)
+            assert counted.preview is not None
+            counted.preview.require(guard.confirm, guard.confirm_option)
+        elif choice.selects:
+            raise InvalidRequest("a purge of these messages takes no confirmation", hint="leave it out")
+        else:
+            await check_losses(client, guard, call)
     if isinstance(choice, Steps):
         remote = await RemoteQueue.find(client._cluster, stored, Deadline(guard.timeout))
         request = pb.RedriveQueueRequest(queue=stored, single=True, discard=True)
@@ -128,6 +135,9 @@ async def purge_queue(
     preview = None
     if guard.dry_run and not choice.selects and not taken.more:
         preview = await check_losses(client, guard, call)
+    elif guard.dry_run and is_filtered and isinstance(choice, Choice):
+        matches = Loss(kind=Loss.JOBS, owner=Loss.QUEUE, name=name, count=taken.count, is_named=True)
+        preview = Preview(call, [matches], subject=[choice.match.get(part) for part in PARTS])
     purged = Purged(taken)
     if isinstance(choice, Steps):
         is_explained = guard.dry_run or bool(choice.counted)  # such a dry run counts what stays
@@ -138,8 +148,8 @@ async def purge_queue(
     try:
         staying = await _staying(client, guard, stored, selects=choice.selects, retrying=retrying, delayed=delayed)
     except QuorumlogError as error:  # the purge is done, and must not look as if it had failed
-        return Result(purged, unknown=[{"what": f"which messages stay in {name}", "reason": error.message}])
-    return Result(Purged(taken, staying=staying))
+        return Result(purged, preview, unknown=[{"what": f"which messages stay in {name}", "reason": error.message}])
+    return Result(Purged(taken, staying=staying), preview)
 
 
 async def _staying(

@@ -126,7 +126,11 @@ def test_an_operator_lists_and_ends_sessions_and_clears_retained_messages(cluste
     refused = [cli("end"), cli("end", "--prefix", ""), cli("retained", "clear"), cli("retained", "clear", "a/#/b")]
     assert all(one.returncode and "Traceback" not in one.stderr for one in refused)
     assert as_json("end", "--client-id", name, "--dry-run")["ended"] == 1
-    assert as_json("retained", "clear", "rig/#")["cleared"] == 1
+    code = as_json("retained", "clear", "rig/#", "--dry-run")["exactly"]
+    with Device("rig-newer").open(cluster.mqtt_addresses[0]) as device:
+        device.send("rig/<i>", b"newer", retain=True)
+    code = as_json("retained", "clear", "rig/#", "--confirm", code)["confirm"]  # that of a refusal
+    assert as_json("retained", "clear", "rig/#", "--confirm", code)["cleared"] == 1
     with quorumlog.connect(cluster.bootstrap) as client:
         assert client.mqtt.retained("rig/#") == []
         assert client.mqtt.end_sessions(prefix="=", offline_for=0) == 1

@@ -148,3 +148,23 @@ def test_the_losses_of_thousands_of_queues_take_few_lines_and_a_short_code():
     assert len(shown.code) < 40
     assert refusal_of(over_many(0), shown.code) is None
     assert refusal_of(over_many(2), refusal_of(over_many(2), shown.code)["confirm"]) is None
+
+
+@pytest.mark.simulated
+def test_a_filtered_purge_takes_no_more_matches_than_were_counted():
+    async def act(scene):
+        client = scene.client
+        await client.queues.create("jobs")
+        spam = Choice({"text": "spam"})
+        for value in b"spam", b"ham":
+            await client.amqp.publish("", "jobs", value)
+        code = (await purge_queue(client, DRY_RUN, "jobs", None, spam)).preview.code
+        with pytest.raises(NotConfirmed):
+            await purge_queue(client, replace(GUARD, confirm=code), "jobs", None, Choice({"text": "ham"}))
+        await client.amqp.publish("", "jobs", b"more spam")
+        with pytest.raises(NotConfirmed) as refusal:
+            await purge_queue(client, replace(GUARD, confirm=code), "jobs", None, spam)
+        confirmed = replace(GUARD, confirm=refusal.value.shown["confirm"])
+        assert (await purge_queue(client, confirmed, "jobs", None, spam)).value.taken.count == 2
+
+    play(act, nodes=1)
