@@ -16,10 +16,12 @@ from quorumlog.common.amqp.grants import by_key
 from quorumlog.common.text import first_few
 from quorumlog.errors import AmqpRefused, InvalidRequest, LimitExceeded, NotAuthorized
 from quorumlog.tools.definitions.plan import Plan
-from quorumlog.tools.operations.action import Guard, Result, check_losses
+from quorumlog.tools.operations.action import Guard, Result, check_losses, check_shown
 from quorumlog.tools.operations.policy_remarks import policy_remarks
 from quorumlog.tools.operations.previews import Loss, Preview
 
+_NO_PREVIEW_IN_0_8: Final = "have a preview"
+"""Its refusal has no code of its own."""
 _REMOVED_AT_ONCE: Final = (Loss.JOBS, Loss.RECORDS, Loss.UNREAD, Loss.UNARCHIVED)
 
 
@@ -92,7 +94,14 @@ async def delete_exchange(client: Client, guard: Guard, vhost: str, name: str) -
 
 async def unbind(client: Client, guard: Guard, binding: AmqpBinding) -> Result[bool]:
     """Remove a binding. The value says whether it existed."""
-    preview = await check_losses(client, guard, losses.unbind(binding))
+    call = losses.unbind(binding)
+    try:
+        preview = await check_losses(client, guard, call)
+    except AmqpRefused as refusal:  # until 0.10
+        if _NO_PREVIEW_IN_0_8 not in refusal.message:
+            raise
+        reason = "a node of 0.8 has answered, which does not tell whether an auto-delete exchange or a route goes too"
+        preview = check_shown(guard, rows=[Loss(kind=Loss.UNKNOWN, reason=reason)])
     if guard.dry_run:
         return Result(bool(preview.losses), preview)
     return Result(await client.amqp.unbind(**asdict(binding), timeout=guard.timeout), preview)
