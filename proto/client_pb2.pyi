@@ -7840,10 +7840,13 @@ class ResolveResponse(_message.Message):
     RESOLUTION_FIELD_NUMBER: _builtins.int
     CANCELLED_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
+    WAS_CANCELLED_FIELD_NUMBER: _builtins.int
     resolution: Global___ResolveResponse.Resolution.ValueType
     cancelled: _builtins.int
     """this and the next answer cancel_delayed"""
     more: _builtins.bool
+    was_cancelled: _builtins.bool
+    """an earlier call had cancelled it already"""
     @_builtins.property
     def error(self) -> Global___Error: ...
     def __init__(
@@ -7853,10 +7856,11 @@ class ResolveResponse(_message.Message):
         resolution: Global___ResolveResponse.Resolution.ValueType = ...,
         cancelled: _builtins.int = ...,
         more: _builtins.bool = ...,
+        was_cancelled: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "error", b"error", "more", b"more", "resolution", b"resolution"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "error", b"error", "more", b"more", "resolution", b"resolution", "was_cancelled", b"was_cancelled"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -36,26 +36,30 @@ _OUTCOMES: dict[int, tuple[str, Outcome]] = {
 
 async def resolve(cluster: Cluster, request: pb.ResolveRequest, timeout: Timeout) -> int:
     """Send a request to its partition's leader, and return the resolution."""
+    return (await _ask_leader(cluster, request, timeout)).resolution
 
+
+async def _ask_leader(cluster: Cluster, request: pb.ResolveRequest, timeout: Timeout) -> pb.ResolveResponse:
     async def call(connection: Connection, seconds: float) -> pb.ResolveResponse:
         return await connection.scheduling.Resolve(request, timeout=seconds)
 
-    response = await cluster.ask_partition_leader(request.topic, request.partition, call, limit("timeout", timeout))
-    return response.resolution
+    return await cluster.ask_partition_leader(request.topic, request.partition, call, limit("timeout", timeout))
 
 
-async def _decide(cluster: Cluster, text: str, timeout: Timeout, *, commit: bool) -> int:
+async def decide(cluster: Cluster, text: str, timeout: Timeout, *, commit: bool) -> pb.ResolveResponse:
+    """Commit or cancel the message with this handle."""
     handle = Handle.parse(text)
     request = pb.ResolveRequest(topic_id=handle.topic_id, topic=handle.topic, partition=handle.partition)
     setattr(request, "commit" if commit else "cancel", handle.timer_id)
-    if (resolution := await resolve(cluster, request, timeout)) == pb.ResolveResponse.NOT_FOUND:
+    response = await _ask_leader(cluster, request, timeout)
+    if response.resolution == pb.ResolveResponse.NOT_FOUND:
         raise InvalidRequest(f"unknown handle {handle}", hint="an unsafe recovery may have lost it: send it again")
-    return resolution
+    return response
 
 
 async def cancel(cluster: Cluster, handle: str, timeout: Timeout) -> bool:
     """See `Client.cancel`."""
-    return await _decide(cluster, handle, timeout, commit=False) == pb.ResolveResponse.CANCELLED
+    return (await decide(cluster, handle, timeout, commit=False)).resolution == pb.ResolveResponse.CANCELLED
 
 
 class HalfMessage:
@@ -89,7 +93,8 @@ class HalfMessage:
 
     async def _resolve(self, wanted: int, timeout: Timeout) -> None:
         self._decided = True
-        resolution = await _decide(self._cluster, self.id, timeout, commit=wanted == pb.ResolveResponse.SENT)
+        response = await decide(self._cluster, self.id, timeout, commit=wanted == pb.ResolveResponse.SENT)
+        resolution = response.resolution
         self._is_rolled_back = resolution == pb.ResolveResponse.CANCELLED
         if resolution != wanted:
             what, outcome = _OUTCOMES[resolution]

@@ -249,6 +249,7 @@ async def cancel(account: Account, arguments: Arguments, handle: str) -> Json:
         if not all(pending.values()):
             raise HttpError(409, "ALREADY_RESOLVED", "this message is not pending", "it was due or cancelled already")
         return {"cancelled": False, "dry_run": True}
-    if not all((await cancel_delayed(account.client, guard, handles)).value.values()):
+    result = await cancel_delayed(account.client, guard, handles)
+    if not all(result.value.values()):
         raise HttpError(409, "ALREADY_RESOLVED", "it is too late to cancel this message", "it was due already")
-    return {"cancelled": True}
+    return {"cancelled": True} | warnings_json(result)

@@ -188,10 +188,14 @@ class PartitionTimers:
             return self._outcome(timer_id)
         return pb.ResolveResponse.SENT if timer.due_ms == COMMITTED else pb.ResolveResponse.NOT_FOUND
 
+    def is_cancelled(self, timer_id: int) -> bool:
+        """False also for one that was cancelled too long ago to tell."""
+        return timer_id in self._cancelled
+
     def _outcome(self, timer_id: int) -> int:
         if not 0 < timer_id < self.next_id:
             return pb.ResolveResponse.NOT_FOUND
-        if timer_id in self._cancelled:
+        if self.is_cancelled(timer_id):
             return pb.ResolveResponse.CANCELLED
         return pb.ResolveResponse.SENT if timer_id > self._forgotten_id else pb.ResolveResponse.FORGOTTEN
 

@@ -13,6 +13,7 @@ from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.queueing.delayed import pending_among
 from quorumlog.aio.queueing.scan import Scan
 from quorumlog.aio.schedules import CONCURRENT_CALLS
+from quorumlog.aio.timers import decide
 from quorumlog.common.acls import amqp_resource
 from quorumlog.common.cron import remarks_on
 from quorumlog.core.handles import Handle
@@ -205,6 +206,11 @@ async def cancel_delayed(
     if guard.dry_run:
         pending = await pending_among(client._cluster, list(handles), Scan({}, None, guard.timeout, long=not bounded))
         return Result({handle: handle in pending for handle in map(str, handles)})
-    return Result(
-        {handle: await client.cancel(handle, timeout=guard.timeout) for handle in dict.fromkeys(map(str, handles))}
-    )
+    in_time = {}
+    warnings = []
+    for handle in dict.fromkeys(map(str, handles)):
+        response = await decide(client._cluster, handle, guard.timeout, commit=False)
+        in_time[handle] = response.resolution == pb.ResolveResponse.CANCELLED
+        if response.was_cancelled:
+            warnings.append(f"the message {handle} was cancelled already, so nothing is changed")
+    return Result(in_time, warnings=warnings)

@@ -181,10 +181,11 @@ class SchedulingHandler(Service):
             fail(make_error(pb.INVALID_REQUEST, "the request names no timer and no valid schedule", hint=hint))
             return
 
-        def on_result(result: CommittedEntry | pb.Error) -> None:
+        def on_result(was_cancelled: bool, result: CommittedEntry | pb.Error) -> None:
             if isinstance(result, CommittedEntry):
                 assert isinstance(result.value, int)
-                reply(pb.ResolveResponse(resolution=pb.ResolveResponse.Resolution.ValueType(result.value)))
+                resolution = pb.ResolveResponse.Resolution.ValueType(result.value)
+                reply(pb.ResolveResponse(resolution=resolution, was_cancelled=was_cancelled))
             else:
                 fail(result)
 
@@ -195,8 +196,10 @@ class SchedulingHandler(Service):
                 fail(caller.refusal(target))
             elif isinstance(command := self._command(runner, request, action), pb.Error):
                 fail(command)
-            elif isinstance(error := runner.propose(command, on_result, target), pb.Error):
-                fail(error)
+            else:
+                was_cancelled = action == "cancel" and runner.state.is_cancelled(request.cancel)
+                if isinstance(error := runner.propose(command, partial(on_result, was_cancelled), target), pb.Error):
+                    fail(error)
 
         def check_owner(leader: LeaderTerm) -> None:
             runner = self._runner(leader)

@@ -6,9 +6,11 @@ from dataclasses import replace
 import pytest
 
 from quorumlog import InvalidRequest
+from quorumlog.core.handles import Handle
 from quorumlog.tools.operations.action import Guard
 from quorumlog.tools.operations.schedules import (
     NewSchedule,
+    cancel_delayed,
     delete_schedule,
     put_schedule,
     read_schedule,
@@ -56,5 +58,16 @@ def test_a_misleading_rule_that_is_stored_keeps_running_and_can_be_put_again_and
         await revise_schedule(client, GUARD, stored, cron=None, zone=None, value=b"new")
         async with asyncio.timeout(150), client.consumer("t", start="latest") as consumer:
             assert [(await anext(consumer)).value for _ in range(2)] == [b"new", b"new"]
+
+    play(act, nodes=1)
+
+
+def test_cancelling_again_succeeds_and_says_that_it_has_changed_nothing():
+    async def act(scene):
+        async with scene.client.producer() as producer:
+            handle = (await (await producer.send("t", b"soon", delay="1h"))).handle
+        for warning_count in 0, 1:
+            result = await cancel_delayed(scene.client, GUARD, [Handle.parse(handle)])
+            assert (result.value, len(result.warnings)) == ({handle: True}, warning_count)
 
     play(act, nodes=1)
