@@ -31,7 +31,7 @@ class Lanes:
         self.ready: dict[int, int] = {}
         """By offset, the key of each open message in a lane: READY ones, and those that were just opened ahead."""
         self._held: dict[int, int] = {}
-        """The part of `waiting` whose keys are paused or at their limit."""
+        """The part of `waiting` whose keys are paused, at their limit, or busy in an ordered queue."""
         self.held_back = 0
         """The sum of those."""
         self._changed = running.changed
@@ -127,8 +127,8 @@ class Lanes:
         """A ready message is leased. Its line is up to date at once, and the rest at the next `refresh`."""
         self.remove_ready(lane, offset)
         line.end_turn(lane)
-        is_allowed = self._running.allows(lane.key)
-        if (count := self._place(line, lane, is_allowed)) and is_allowed and len(self.lines) == 1:  # there is no rest
+        count = self._place(line, lane, self._running.allows(lane.key))
+        if lane.rank is not None and len(self.lines) == 1:  # there is no rest
             self.waiting[lane.key] = count
             self._changed.remove(lane.key)
 
@@ -148,16 +148,18 @@ class Lanes:
         for key in self._changed:
             is_allowed = self._running.allows(key)
             count = 0
+            is_placed = False
             for line in lines:
                 if (found := line.lanes.get(key)) is not None:
                     count += self._place(line, found, is_allowed)
+                    is_placed |= found.rank is not None
             if count:
                 self.waiting[key] = count
             else:
                 self.waiting.pop(key, None)
             if self._held:
                 self.held_back -= self._held.pop(key, 0)
-            if count and not is_allowed:
+            if count and not is_placed:
                 self._held[key] = count
                 self.held_back += count
         self._changed.clear()

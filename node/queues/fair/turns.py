@@ -200,7 +200,7 @@ class KeyTurns:
     # For operators.
 
     def startable(self, ready: int) -> int:
-        """At most how many of the queue's `ready` messages the pauses and the limit of keys would let start now."""
+        """At most how many of the queue's `ready` messages their keys' pauses, limit and order would let start now."""
         lanes = self._lanes
         lanes.refresh()
         unlisted = self._listing.unlisted + self._log.end - self._backlogs.scanned

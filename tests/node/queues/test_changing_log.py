@@ -19,11 +19,12 @@ def test_every_message_is_delivered_once_or_counted_as_missed(seeds, alters_tags
     for module in (backlog, removals, state):
         monkeypatch.setattr(module, "BLOCK_OFFSETS", 4)
     for seed in seeds:
-        check_random_history(random.Random(seed), alters_tags)
+        check_random_history(random.Random(seed), alters_tags, fair=seed % 3 == 2)
 
 
-def check_random_history(rng, alters_tags):
+def check_random_history(rng, alters_tags, *, fair):
     kind = rng.choice(({}, {"max_priority": 2}, {"ordered_by_key": True}))
+    kind["fair_by_key"] = fair
     follows = not alters_tags or rng.random() < 0.5
     queue, tags = Attached(follows_retention=follows, tags=["a", "b"], lease_ms=10**9, max_attempts=0, **kind), "ab"
     log, sent, acked, owed = queue.log, [], set(), set()
@@ -33,7 +34,8 @@ def check_random_history(rng, alters_tags):
         queue.send()
         available, values = queue.available(), queue.receive(count)
         assert len(values) <= available
-        assert len(values) == count or not queue.available()
+        is_served = bool(values) if fair else len(values) == count  # a fair queue may have to open more first
+        assert is_served or not queue.available()
         for value in values:
             assert int(value) in log._records.keys() - acked
             if rng.random() < share:
