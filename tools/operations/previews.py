@@ -25,7 +25,8 @@ be confirmed on a busy topic."""
 OWNERS_COUNTED_MAX: Final = 20
 """For more owners than this, a code bounds the sum of their messages, so that it stays short enough to pass on."""
 LINES_PER_KIND_MAX: Final = 20
-"""Further losses of one kind share a line, so that they do not bury those of another kind."""
+"""Of more losses of one kind, only the `_LARGEST_SHOWN` get a line, so that they do not bury those of another kind."""
+_LARGEST_SHOWN: Final = 5
 _SHOWN_IN_ERROR: Final = 5
 _MESSAGES: Final = (Loss.RECORDS, Loss.JOBS, Loss.RETRYING, Loss.UNREAD, Loss.UNARCHIVED, Loss.DELAYED)
 """The kinds whose counts change while the cluster works."""
@@ -261,10 +262,12 @@ def loss_lines(shown: dict[str, Any]) -> list[str]:
         alike[_verb(row), row["kind"], row["owner"]].append(row)
     lines = []
     for (verb, kind, owner), rows in alike.items():
-        if len(rows) > LINES_PER_KIND_MAX:
+        listed_count = len(rows)
+        if listed_count > LINES_PER_KIND_MAX:
+            listed_count = _LARGEST_SHOWN
             rows.sort(key=lambda row: row["count"] or 0, reverse=True)
-        lines += [f"{verb}: {row['text']}" for row in rows[:LINES_PER_KIND_MAX]]
-        if rest := rows[LINES_PER_KIND_MAX:]:
+        lines += [f"{verb}: {row['text']}" for row in rows[:listed_count]]
+        if rest := rows[listed_count:]:
             has_messages = Loss.Kind.Value(kind.upper()) in _MESSAGES
             total = f", with {sum(row['count'] for row in rest):,} more in all" if has_messages else ""
             lines.append(f"{verb}: the like for {len(rest):,} more {_plural(owner, len(rest))}{total}")

@@ -144,7 +144,7 @@ def test_the_losses_of_thousands_of_queues_take_few_lines_and_a_short_code():
 
     shown = over_many(1)
     largest, *others, rest, route = loss_lines(shown.to_json())
-    assert ("'q4999'" in largest, "4,980" in rest, "'shop'" in route, len(others)) == (True, True, True, 19)
+    assert ("'q4999'" in largest, "4,995" in rest, "'shop'" in route, len(others)) == (True, True, True, 4)
     assert len(shown.code) < 40
     assert refusal_of(over_many(0), shown.code) is None
     assert refusal_of(over_many(2), refusal_of(over_many(2), shown.code)["confirm"]) is None
