@@ -245,34 +245,26 @@ class RetainedSelector(_message.Message):
 
     FILTER_FIELD_NUMBER: _builtins.int
     USER_FIELD_NUMBER: _builtins.int
-    PAYLOAD_CRC_FIELD_NUMBER: _builtins.int
     filter: _builtins.str
     """as in SUBSCRIBE, so # leaves out the topics that begin with $"""
     user: _builtins.str
     """empty: messages without an owner"""
-    payload_crc: _builtins.int
-    """as it was listed, so that a message which has replaced that one stays"""
     def __init__(
         self,
         *,
         filter: _builtins.str | None = ...,
         user: _builtins.str | None = ...,
-        payload_crc: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_filter", b"_filter", "_payload_crc", b"_payload_crc", "_user", b"_user", "filter", b"filter", "payload_crc", b"payload_crc", "user", b"user"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_filter", b"_filter", "_user", b"_user", "filter", b"filter", "user", b"user"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_filter", b"_filter", "_payload_crc", b"_payload_crc", "_user", b"_user", "filter", b"filter", "payload_crc", b"payload_crc", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_filter", b"_filter", "_user", b"_user", "filter", b"filter", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__filter: _TypeAlias = _typing.Literal["filter"]  # noqa: Y015
     _WhichOneofArgType__filter: _TypeAlias = _typing.Literal["_filter", b"_filter"]  # noqa: Y015
-    _WhichOneofReturnType__payload_crc: _TypeAlias = _typing.Literal["payload_crc"]  # noqa: Y015
-    _WhichOneofArgType__payload_crc: _TypeAlias = _typing.Literal["_payload_crc", b"_payload_crc"]  # noqa: Y015
     _WhichOneofReturnType__user: _TypeAlias = _typing.Literal["user"]  # noqa: Y015
     _WhichOneofArgType__user: _TypeAlias = _typing.Literal["_user", b"_user"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__filter) -> _WhichOneofReturnType__filter | None: ...
-    @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__payload_crc) -> _WhichOneofReturnType__payload_crc | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__user) -> _WhichOneofReturnType__user | None: ...
 
@@ -393,12 +385,17 @@ class ClearRetainedRequest(_message.Message):
     SELECTOR_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
+    LISTED_FIELD_NUMBER: _builtins.int
     after: _builtins.bytes
     dry_run: _builtins.bool
     """only count them"""
     @_builtins.property
     def selector(self) -> Global___RetainedSelector:
-        """required; an empty one selects all"""
+        """required, or else `listed`; an empty one selects all"""
+
+    @_builtins.property
+    def listed(self) -> _containers.RepeatedCompositeFieldContainer[Global___RetainedInfo]:
+        """up to 1,000; a message with another user or payload_crc by now stays"""
 
     def __init__(
         self,
@@ -406,10 +403,11 @@ class ClearRetainedRequest(_message.Message):
         selector: Global___RetainedSelector | None = ...,
         after: _builtins.bytes = ...,
         dry_run: _builtins.bool = ...,
+        listed: _abc.Iterable[Global___RetainedInfo] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["selector", b"selector"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "dry_run", b"dry_run", "selector", b"selector"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "dry_run", b"dry_run", "listed", b"listed", "selector", b"selector"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

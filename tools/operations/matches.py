@@ -1,6 +1,5 @@
 """Acts on all that match a search, or with a `selection` only on those that a dry run has shown."""
 
-import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -12,12 +11,11 @@ from quorumlog.tools.operations.action import Guard, Result, check_shown
 from quorumlog.tools.operations.previews import Loss, Preview
 
 SHOWN_MAX: Final = 2000
-CONCURRENT_CALLS: Final = 16
 
 type Find[T] = Callable[[int | None], Awaitable[dict[str, T]]]
 """Returns up to so many matches, or all, by their fingerprints."""
-type Act[T] = Callable[[T | None], Awaitable[int]]
-"""Acts on one if it still matches, or with None on all matches, and counts them. In a dry run it only counts."""
+type Act[T] = Callable[[Sequence[T] | None], Awaitable[int]]
+"""Acts on these if they still match, or with None on all matches, and counts them. In a dry run it only counts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,10 +74,7 @@ async def act_on_matches[T](
         selected = set(found)
     else:
         return Result(Matches(await act(None), {}))
-    matches = [match for key, match in found.items() if key in selected]
-    done = 0
-    for start in range(0, len(matches), CONCURRENT_CALLS):
-        done += sum(await asyncio.gather(*map(act, matches[start : start + CONCURRENT_CALLS])))
+    done = await act([match for key, match in found.items() if key in selected])
     left = len(selected) - done
     warnings = [f"Changed or gone since the preview, and left alone: {left:,}"] if left else []
     return Result(Matches(done, {}), warnings=warnings)

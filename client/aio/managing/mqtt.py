@@ -1,18 +1,23 @@
 """Lists and ends MQTT sessions, and lists and clears retained messages."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import batched
 from typing import Any
 
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.core.arguments import require_text
+from quorumlog.errors import InvalidRequest
 from quorumlog.proto import mqtt_admin_pb2 as ma
 from quorumlog.proto.mqtt_admin_pb2_grpc import MqttAdminServiceStub
 from quorumlog.util import durations
 from quorumlog.util.durations import Duration, Period, Timeout
 
 _PAGE_ROWS_MAX = 1000
+_BATCH_BYTES = 256 << 10
+"""Of the messages that one call clears. It exceeds the longest topic."""
 _OFFLINE_SECONDS_MAX = 2**40
 """A longer `offline_for` is cut to this, so that its milliseconds fit the request's field."""
 
@@ -140,11 +145,17 @@ class Mqtt:
         request = ma.ListRetainedRequest(selector=_retained_selector(pattern, user))
         return await self._list("ListRetained", request, "messages", limit, timeout)
 
-    async def _clear_listed(self, info: ma.RetainedInfo, timeout: Timeout) -> int:
-        """Clear one message, unless another has replaced it. Returns 1 or 0."""
-        crc = info.payload_crc if info.HasField("payload_crc") else None  # until 0.10: 0.8 lists none
-        selector = ma.RetainedSelector(filter=info.topic, user=info.user, payload_crc=crc)
-        return await self._count("ClearRetained", ma.ClearRetainedRequest(selector=selector), "cleared", timeout)
+    async def _clear_listed(self, listed: Sequence[ma.RetainedInfo], timeout: Timeout) -> int:
+        """Clear those of these messages that no other has replaced, and return their number."""
+        longest = max((one.ByteSize() for one in listed), default=1)
+        count = 0
+        for batch in batched(listed, min(_PAGE_ROWS_MAX, _BATCH_BYTES // longest), strict=False):
+            try:
+                count += await self._count("ClearRetained", ma.ClearRetainedRequest(listed=batch), "cleared", timeout)
+            except InvalidRequest:  # until 0.10: a node of 0.8 needs a selector
+                for one in batch:
+                    count += await self.clear_retained(one.topic, user=one.user, timeout=timeout)
+        return count
 
     async def clear_retained(
         self,

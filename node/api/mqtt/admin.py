@@ -9,7 +9,13 @@ from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.mqtt.reading import ask_leader
-from quorumlog.node.broker.mqtt.retained_admin import clear_retained, list_retained
+from quorumlog.node.broker.mqtt.retained_admin import (
+    PAGE_MESSAGES,
+    clear_retained,
+    clear_topics,
+    is_unchanged,
+    list_retained,
+)
 from quorumlog.node.metadata.mqtt_topics import is_marked, refuse_use
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.util.mqtt_filters import is_filter
@@ -82,11 +88,20 @@ class MqttAdminApi:
 
         async def answer(broker: Broker) -> ma.ClearRetainedResponse:
             may_have_retained = await _may_have_retained(broker)
-            _require_selector(request)
-            _check_filter(request.selector)
+            if request.listed:
+                _check_listed(request)
+            else:
+                _require_selector(request)
+                _check_filter(request.selector)
             if not may_have_retained:
                 return ma.ClearRetainedResponse()
             hub = await broker.parts.mqtt.current_hub()
+            if request.listed:
+                users = {one.topic: one.user for one in request.listed if is_unchanged(hub, one)}
+                await clear_topics(hub, broker.parts.internal_producer, [topic.encode() for topic in users])
+                for topic, user in users.items():
+                    self._audit(context, "mqtt_retained_cleared", ma.RetainedSelector(filter=topic, user=user), 1)
+                return ma.ClearRetainedResponse(cleared=len(users))
             response = await clear_retained(hub, broker.parts.internal_producer, request)
             if response.cleared and not request.dry_run:
                 self._audit(context, "mqtt_retained_cleared", request.selector, response.cleared)
@@ -127,6 +142,12 @@ async def _may_have_retained(broker: Broker) -> bool:
 def _require_selector(request: ma.EndSessionsRequest | ma.ClearRetainedRequest) -> None:
     if not request.HasField("selector"):
         raise Refused(make_error(pb.INVALID_REQUEST, "the request has no selector", hint="an empty one selects all"))
+
+
+def _check_listed(request: ma.ClearRetainedRequest) -> None:
+    if request.HasField("selector") or request.dry_run or len(request.listed) > PAGE_MESSAGES:
+        message = f"`listed` takes at most {PAGE_MESSAGES:,} messages, and neither a selector nor a dry run"
+        raise Refused(make_error(pb.INVALID_REQUEST, message))
 
 
 def _check_filter(selector: ma.RetainedSelector) -> None:

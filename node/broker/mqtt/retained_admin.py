@@ -1,5 +1,6 @@
 """Lists and clears retained MQTT messages for an operator, a page at a time, from this node's copy in memory."""
 
+from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -45,8 +46,7 @@ async def _select(hub: Hub, selector: ma.RetainedSelector, after: bytes, count_m
             continue
         message = message_of(kept)
         is_of_owner = owner is None or owner == message.owner
-        is_replaced = selector.HasField("payload_crc") and selector.payload_crc != payload_crc(kept)
-        if is_of_owner and not is_replaced and not message.has_expired(now_ms):
+        if is_of_owner and not message.has_expired(now_ms):
             found.append(kept)
             size_bytes += len(message.topic)
             if len(found) >= count_max or size_bytes >= PAGE_BYTES:
@@ -79,14 +79,30 @@ async def list_retained(hub: Hub, request: ma.ListRetainedRequest) -> ma.ListRet
 async def clear_retained(
     hub: Hub, producer: InternalProducer, request: ma.ClearRetainedRequest
 ) -> ma.ClearRetainedResponse:
-    """Clear one page of retained messages by publishing empty ones, so that all nodes learn of it. Raises Refused."""
+    """Clear one page of the messages that the selector matches. Raises Refused."""
     page = await _select(hub, request.selector, request.after, PAGE_MESSAGES)
-    if page.messages and not request.dry_run:
-        retain = pb.Header(name=RETAIN_HEADER, value=b"1")
-        records = [pb.Record(key=message_of(kept).topic, value=b"", headers=[retain]) for kept in page.messages]
-        # Clearing frees space, so no limit may refuse it. The topic has only partition 0.
-        send = partial(producer.send, hub.messages_topic.topic_id, 0, records, exempt=Exempt.ALL)
-        # The operator must learn the outcome, even if it loses its permission meanwhile.
-        error = await uninterrupted(Callback[pb.Error | None](send))
-        check(error)
+    if not request.dry_run:
+        await clear_topics(hub, producer, [message_of(kept).topic for kept in page.messages])
     return ma.ClearRetainedResponse(cleared=len(page.messages), next=page.next)
+
+
+def is_unchanged(hub: Hub, listed: ma.RetainedInfo) -> bool:
+    """Whether a listed message is still the retained one of its topic."""
+    if (kept := hub.retained.get(listed.topic.encode())) is None:
+        return False
+    message = message_of(kept)
+    is_replaced = listed.HasField("payload_crc") and listed.payload_crc != payload_crc(kept)  # 0.8 lists none
+    is_expired = message.has_expired(hub.context.clock.wall_ms())
+    return message.owner == listed.user.encode() and not (is_replaced or is_expired)
+
+
+async def clear_topics(hub: Hub, producer: InternalProducer, topics: Sequence[bytes]) -> None:
+    """Publish an empty retained message to each, so that all nodes learn of it. Raises Refused."""
+    if not topics:
+        return
+    retain = pb.Header(name=RETAIN_HEADER, value=b"1")
+    records = [pb.Record(key=topic, value=b"", headers=[retain]) for topic in topics]
+    # Clearing frees space, so no limit may refuse it. The topic has only partition 0.
+    send = partial(producer.send, hub.messages_topic.topic_id, 0, records, exempt=Exempt.ALL)
+    # The operator must learn the outcome, even if it loses its permission meanwhile.
+    check(await uninterrupted(Callback[pb.Error | None](send)))

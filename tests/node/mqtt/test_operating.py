@@ -127,8 +127,11 @@ def test_an_operator_lists_and_ends_sessions_and_clears_retained_messages(cluste
     assert all(one.returncode and "Traceback" not in one.stderr for one in refused)
     assert as_json("end", "--client-id", name, "--dry-run")["ended"] == 1
     code = as_json("retained", "clear", "rig/#", "--dry-run")["exactly"]
-    with Device("rig-newer").open(cluster.mqtt_addresses[0]) as device:
+    with Device("rig-newer").open(cluster.mqtt_addresses[0]) as device, quorumlog.connect(cluster.bootstrap) as client:
+        mqtt = client._session.client.mqtt
+        listed = client._session.call(mqtt._list_retained("rig/#", None, None, 10))
         device.send("rig/<i>", b"newer", retain=True)
+        assert client._session.call(mqtt._clear_listed(listed, 10)) == 0
     code = as_json("retained", "clear", "rig/#", "--confirm", code)["confirm"]  # that of a refusal
     assert as_json("retained", "clear", "rig/#", "--confirm", code)["cleared"] == 1
     with quorumlog.connect(cluster.bootstrap) as client:
