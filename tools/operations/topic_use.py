@@ -1,6 +1,7 @@
 """Finds what runs on a topic and where it is archived, and says what deleting it would mean for those."""
 
 import asyncio
+import shlex
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -68,9 +69,11 @@ class TopicUse:
         sentences = []
         for place in sorted(places):
             root = place.rstrip("/") if place else "PLACE"
+            # Users paste these into a command that removes, where a space would name another folder.
+            files, table = (shlex.quote(f"{root}/{folder}/") for folder in (name, table_folder(name)))
             sentences.append(
-                f"The archive's files stay, with the records in them. To erase those, remove {root}/{name}/ and, "
-                f"if it exists, {root}/{table_folder(name)}/"
+                "The archive's files stay, with the records in them. To erase those, and any of earlier topics of "
+                f"this name, remove {files} and, if it exists, {table}"
                 + ("" if place else ", where PLACE is the folder or URL that `quorumlog archive run` was given.")
             )
         return sentences

@@ -56,7 +56,8 @@ def test_deleting_an_archived_topic_names_its_readers_and_the_files_that_stay(cl
     client.topics.create("audited")
     with client.producer() as producer:
         producer.send("audited", "secret")
-    run(f"archive run {tmp_path} audited --until-idle")
+    folder = tmp_path / "data lake" / "audited"
+    run("archive run", str(folder.parent), "audited", "--until-idle")
     with client.consumer("audited", group="auditor") as consumer:
         until(lambda: consumer.poll(timeout=0.1), "the group has read the record")
         consumer.commit()
@@ -65,10 +66,10 @@ def test_deleting_an_archived_topic_names_its_readers_and_the_files_that_stay(cl
         question = browser.find("#consequence").text
         assert "'auditor' (1 consumer)" in question
         assert "archiver" in question
-        assert f"{tmp_path}/audited/" in question
-        browser.confirm(toast=f"{tmp_path}/audited/")
+        assert f"'{folder}/'" in question
+        browser.confirm(toast=f"{folder}/")
     assert list(tmp_path.rglob("*.parquet"))
-    shutil.rmtree(tmp_path / "audited")
+    shutil.rmtree(folder)
     assert not list(tmp_path.rglob("*.parquet"))
 
 
