@@ -27,6 +27,7 @@ from quorumlog.tools.operations.schedules import (
     delete_schedule,
     find_contents,
     put_schedule,
+    topic_meant,
 )
 
 
@@ -112,17 +113,16 @@ def schedule(parser: argparse.ArgumentParser) -> None:
     put.add_argument(
         "--skip-if-pending", action="store_true", help="for a queue: skip a run until the previous one is done"
     )
-    add_vhost(put)
     add_dry_run(put, "only show the schedule that it would replace")
     put.set_defaults(run=run_put)
 
     listing = verbs.add_parser("list", help="list schedules and their next runs")
-    listing.add_argument("topic", nargs="?", help="default: all topics")
+    listing.add_argument("topic", nargs="?", help="topic or queue (default: all)")
     listing.set_defaults(run=run_list)
 
     delete = verbs.add_parser("delete", help="delete a schedule")
     delete.add_argument("name", help="schedule name")
-    delete.add_argument("topic", nargs="?", help="needed if several topics have a schedule of that name")
+    delete.add_argument("topic", nargs="?", help="topic or queue; needed if several have a schedule of that name")
     delete.add_argument("--if-exists", action="store_true", help="succeed if there is no such schedule")
     add_dry_run(delete, "only look for it")
     delete.set_defaults(run=run_delete)
@@ -134,11 +134,13 @@ def schedule(parser: argparse.ArgumentParser) -> None:
     ):
         change = verbs.add_parser(name, help=what)
         change.add_argument("name", help="schedule name")
-        change.add_argument("topic", nargs="?", help="needed if several topics have a schedule of that name")
+        change.add_argument("topic", nargs="?", help="topic or queue; needed if several have a schedule of that name")
         change.set_defaults(run=partial(run_change, name, done))
+        add_vhost(change)
         add_common(change)
 
     for verb in (put, listing, delete):
+        add_vhost(verb)
         add_common(verb)
 
 
@@ -176,10 +178,14 @@ def _print_replaced(arguments: argparse.Namespace, old: Schedule | None) -> int:
     return 0
 
 
+def _topic(client: Client, arguments: argparse.Namespace, schedule: str | None = None) -> str | None:
+    return perform(client, arguments, topic_meant, arguments.topic, arguments.vhost, schedule).value
+
+
 def run_list(arguments: argparse.Namespace) -> int:
     """List schedules."""
     with open_client(arguments) as client:
-        schedules = client.schedules.list(arguments.topic, timeout=arguments.timeout)
+        schedules = client.schedules.list(_topic(client, arguments), timeout=arguments.timeout)
         owners = labels_of(client, (one.owner for one in schedules if one.owner), arguments.timeout)
         contents = perform(client, arguments, find_contents, schedules).value if arguments.output != "json" else []
     if arguments.output == "json":
@@ -192,7 +198,8 @@ def run_list(arguments: argparse.Namespace) -> int:
 def run_delete(arguments: argparse.Namespace) -> int:
     """Delete a schedule. Raises CommandFailed if there is none."""
     with open_client(arguments) as client:
-        deleted = perform(client, arguments, delete_schedule, arguments.name, arguments.topic).value.existed
+        topic = _topic(client, arguments, arguments.name)
+        deleted = perform(client, arguments, delete_schedule, arguments.name, topic).value.existed
     if not deleted and not arguments.if_exists:
         raise CommandFailed(f"no schedule {arguments.name!r}", "see quorumlog schedule list")
     if arguments.output == "json":
@@ -206,7 +213,8 @@ def run_delete(arguments: argparse.Namespace) -> int:
 def run_change(verb: str, done: str, arguments: argparse.Namespace) -> int:
     """Pause, resume or run a schedule."""
     with open_client(arguments) as client:
-        getattr(client.schedules, verb)(arguments.name, arguments.topic, timeout=arguments.timeout)
+        topic = _topic(client, arguments, arguments.name)
+        getattr(client.schedules, verb)(arguments.name, topic, timeout=arguments.timeout)
     if arguments.output == "json":
         print_json({"name": arguments.name, done: True})
     else:

@@ -70,7 +70,7 @@ async def put_schedule(client: Client, guard: Guard, new: NewSchedule) -> Result
     """Create or replace a schedule, and return it. A dry run returns the one that it would replace, if any."""
     to = await destination_named(client, new.topic, new.vhost, guard.timeout)
     headers = to.tagged(new.key.encode() if isinstance(new.key, str) else new.key, headers_of(new.headers or ()))
-    await _refuse_replacing_anothers(client, guard, new.name, to)
+    await _refuse_anothers(client, guard, new.name, to)
     notes = (await explain_destination(client, guard, to, headers)).notes
     if guard.dry_run:
         await client.schedules._check_rule(new.name, to.topic, new.cron, Deadline(guard.timeout))
@@ -91,14 +91,31 @@ async def put_schedule(client: Client, guard: Guard, new: NewSchedule) -> Result
     return Result(schedule, warnings=remarks_on(new.cron), notes=notes)
 
 
-async def _refuse_replacing_anothers(client: Client, guard: Guard, name: str, to: Destination) -> None:
+async def topic_meant(
+    client: Client, guard: Guard, target: str | None, vhost: str | None, schedule: str | None = None
+) -> Result[str | None]:
+    """Return the topic that has the schedules of a topic or queue. `schedule` names one that is about to be changed."""
+    if target is None:
+        if vhost is not None:
+            raise InvalidRequest("a virtual host needs a queue", hint="name the queue too", code="INVALID_REQUEST")
+        return Result(None)
+    to = await destination_named(client, target, vhost, guard.timeout)
+    if schedule is not None:
+        await _refuse_anothers(client, guard, schedule, to)
+    elif to.attached is not None:
+        return Result(to.topic, notes=[f"queue {target} reads the topic {to.topic}, whose schedules these are"])
+    return Result(to.topic)
+
+
+async def _refuse_anothers(client: Client, guard: Guard, name: str, to: Destination) -> None:
     """The queues of a topic share the names of its schedules."""
     if to.attached is None or (old := (await find_schedule(client, guard, name, to.topic)).value) is None:
         return
     record = await readable_record(client, old, Deadline(guard.timeout))
     if record is None or not to.takes(record.key, tuple((one.name, one.value) for one in record.headers)):
         message = f"the topic {to.topic} has a schedule {name!r} that may be for other readers than {to.attached.name}"
-        raise InvalidRequest(message, hint="choose another name, or delete that schedule", code="INVALID_REQUEST")
+        hint = "choose another name; to change that schedule, name the topic"
+        raise InvalidRequest(message, hint=hint, code="INVALID_REQUEST")
 
 
 async def find_schedule(client: Client, guard: Guard, name: str, topic: str | None) -> Result[Schedule | None]:

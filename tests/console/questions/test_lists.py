@@ -1,5 +1,7 @@
 """A link opens the rows that it has counted, and a message goes where its form says."""
 
+import json
+
 import pika
 import pytest
 
@@ -140,3 +142,19 @@ def test_a_message_goes_where_its_form_says(cluster, browser, visit, client, tmp
         1,
     ]
     assert [one.value for one in client.queues.peek("parcels-fr")] == [b"wine", b"cheese"]
+
+
+def test_a_schedule_is_found_by_the_name_that_it_was_put_with(client, run):
+    client.topics.create("chores", partitions=1)
+    for room in "attic", "cellar":
+        client.queues.create(room, topic="chores", tags=[room])
+    client.amqp.create_vhost("house")
+    client.amqp.declare_queue("garden", vhost="house")
+    for queue in "attic", "garden --vhost house":
+        run(f"schedule put sweep {queue} now --cron @yearly")
+    run("schedule delete sweep cellar", code=1)
+    for queue in "attic", "garden --vhost house":
+        run(f"schedule pause sweep {queue}")
+        assert [one["paused"] for one in json.loads(run(f"schedule list {queue} --output json"))] == [True]
+        run(f"schedule delete sweep {queue}")
+    assert "sweep" not in [one.name for one in client.schedules.list()]
