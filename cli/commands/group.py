@@ -78,7 +78,7 @@ def run_list(arguments: argparse.Namespace) -> int:
 def run_describe(arguments: argparse.Namespace) -> int:
     """Describe a group."""
     with open_client(arguments) as client:
-        result = perform(client, arguments, describe_group, arguments.group)
+        result = perform(client, arguments, describe_group, arguments.group, watches=True)
     if result.failure is not None:
         _print_unknown_group(arguments, result.unknown)
         raise result.failure  # even whether it exists is unknown, and scripts learn that from the exit code
@@ -94,7 +94,7 @@ def run_describe(arguments: argparse.Namespace) -> int:
     at_least = "at least " if progress.total("missed") is None else ""
     remark = f", missed {at_least}{missed} records that were deleted unread" if missed else ""
     lag = or_unknown(progress.total("lag"))
-    state = "archiver" if is_archive_group(arguments.group) else described.state
+    state = "archiver" if is_archive_group(arguments.group) else "stuck" if described.is_stuck else described.state
     print(f"group {name}, {state}, epoch {described.epoch}, lag {lag}{remark}\n")
     print_table(
         ("member", "client", "epoch", "partitions", "revoking"),
@@ -118,7 +118,7 @@ def _position(row: Mapping[str, int | None]) -> int | str | None:
 
 def _print_unknown_group(arguments: argparse.Namespace, unknown: Sequence[Unknown]) -> None:
     if arguments.output == "json":
-        fields = dict.fromkeys(("state", "group_epoch", "lag", "missed", "members", "offsets"))
+        fields = dict.fromkeys(("state", "stuck", "group_epoch", "lag", "missed", "members", "offsets"))
         print_json({"group": arguments.group, **fields, "unknown": unknown})
     else:
         print(f"group {printable(arguments.group)}, state unknown, lag unknown")
@@ -178,6 +178,7 @@ def _group_json(name: str, described: DescribedGroup) -> dict[str, object]:
     return {
         "group": name,
         "state": described.state,
+        "stuck": described.is_stuck,
         "group_epoch": described.epoch,
         "lag": progress.total("lag"),
         "missed": progress.total("missed"),

@@ -11,6 +11,12 @@ About = int | Collection[int] | str
 PEER_UNREACHABLE: Final = "PEER_UNREACHABLE"
 """One node does not hear another, and no Raft group has lost its majority because of it."""
 
+BACKLOG_SECONDS: Final = 3.0
+"""How long a backlog must stand still to be stuck. A consumer commits within a second, and an election is short too."""
+
+KAFKA_BACKLOG_SECONDS: Final = 7.0
+"""Kafka clients commit every 5 s by default."""
+
 
 def finding(severity: pb.Severity.ValueType, code: str, about: About, message: str, fix: str) -> pb.Finding:
     """`code` names the cause, as in `DISK_FULL`. Users' scripts match on it, so a released code never changes."""

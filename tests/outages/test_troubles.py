@@ -8,8 +8,8 @@ import pytest
 
 from quorumlog.chaos.outages.machine import Machine
 from quorumlog.cli.commands.doctor import consult
+from quorumlog.common.findings import BACKLOG_SECONDS
 from quorumlog.node.runtime.disk_monitor import DiskMonitor
-from quorumlog.tools.diagnosis.backlogs import BACKLOG_SECONDS
 from quorumlog.tools.diagnosis.causes import Diagnosis
 from quorumlog.util.clock import monotonic
 from tests.outages.scenes import SOON_SECONDS, Scene, assigned, play

@@ -7,6 +7,7 @@ import shlex
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from quorumlog.common.findings import BACKLOG_SECONDS, KAFKA_BACKLOG_SECONDS
 from quorumlog.common.findings.archives import is_archive_group
 from quorumlog.common.mirrors.holds import SILENT_SECONDS, is_mirror_group
 from quorumlog.common.text import first_few
@@ -19,12 +20,6 @@ from quorumlog.tools.diagnosis.sample import Sample
 from quorumlog.tools.diagnosis.stalls import Stalls, is_stalled, owned_by
 
 GROUP_STUCK: Final = "GROUP_STUCK"
-
-BACKLOG_SECONDS: Final = 3.0
-"""The minimum time between the two samples. A consumer commits within a second, and an election is shorter too."""
-
-KAFKA_BACKLOG_SECONDS: Final = 7.0
-"""Kafka clients commit every 5 s by default."""
 
 
 def has_backlog(sample: Sample) -> bool:

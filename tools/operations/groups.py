@@ -1,5 +1,6 @@
 """Consumer groups."""
 
+import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -11,18 +12,18 @@ from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.managing import groups, losses
 from quorumlog.aio.managing.group_progress import Progress, progress_of
 from quorumlog.archive.location import Location
-from quorumlog.common.units import in_words
+from quorumlog.common.findings import BACKLOG_SECONDS, KAFKA_BACKLOG_SECONDS
 from quorumlog.core.refusals import needing
 from quorumlog.descriptions import GroupSummary, MemberDescription
 from quorumlog.errors import ArchiveDamaged, GroupNotEmpty, OffsetOutOfRange, Retriable, UnknownGroup
+from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.names import ROCKETMQ_GROUP
 from quorumlog.tools.notation.positions import Position, lookup_for
 from quorumlog.tools.notation.text import counted
 from quorumlog.tools.operations.action import Guard, Result, check_losses
 from quorumlog.tools.operations.offsets import archived_notes, choose_offsets, look_up, offsets_with_archive
 
-SILENT_MEMBER_MS: Final = 60_000
-"""A group's state is `stable` even while a member hangs, so a description warns of a commit that is this old."""
+_LOOK_SECONDS: Final = 0.25
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +34,8 @@ class DescribedGroup:
     epoch: int
     members: Sequence[MemberDescription]
     progress: Progress
+    is_stuck: bool
+    """Whether a member was watched, and did not get on. The `state` is that of the membership, and stays `stable`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,8 +56,13 @@ async def list_groups(client: Client, guard: Guard) -> Result[list[GroupSummary]
     return Result(listed.groups, unknown=[groups.UNKNOWN_GROUPS] if listed.failure else [], failure=listed.failure)
 
 
-async def describe_group(client: Client, guard: Guard, name: str) -> Result[DescribedGroup | None]:
-    """Describe a group. The value is None, with a failure, if not even its existence is known."""
+async def describe_group(
+    client: Client, guard: Guard, name: str, *, watches: bool = False
+) -> Result[DescribedGroup | None]:
+    """Describe a group. The value is None, with a failure, if not even its existence is known.
+
+    If it `watches`, it takes some seconds to tell whether a member that has a lag and no recent commit is stuck.
+    """
     try:
         group = await groups.describe_group(client._cluster, name, Deadline(guard.timeout))
     except Retriable as error:
@@ -72,17 +80,43 @@ async def describe_group(client: Client, guard: Guard, name: str) -> Result[Desc
     if archived := sum(at.archived for at in progress.known):
         fix = "its consumers need archive= or --archive"
         notes.append(f"{archived:,} records of its lag are in an archive that the nodes do not serve; {fix}")
-    lagging = {(at.topic, at.partition) for at in progress.known if at.lag}
-    for member in group.members:
-        has_lag = any((place.topic, place.partition) in lagging for place in member.owned)
-        if has_lag and member.commit_age_ms >= SILENT_MEMBER_MS:
-            silence = in_words(member.commit_age_ms // 60_000 * 60)
-            warnings.append(
-                f"{member.client_id!r} has a lag, and nothing was committed in its partitions for {silence}"
-            )
+    stuck = await _stuck_members(client, group, progress, guard.timeout) if watches else []
+    warnings += [f"{member.client_id!r} has a lag, and commits nothing; see quorumlog doctor" for member in stuck]
     members = [groups.member_of(member) for member in group.members]
-    described = DescribedGroup(group.state, group.group_epoch, members, progress)
+    described = DescribedGroup(group.state, group.group_epoch, members, progress, is_stuck=bool(stuck))
     return Result(described, warnings=warnings, notes=notes, unknown=progress.unknown(name))
+
+
+async def _stuck_members(
+    client: Client, group: pb.DescribeGroupResponse, progress: Progress, timeout: float
+) -> list[pb.GroupMember]:
+    """An old commit alone proves nothing, because the member may have been idle until just now."""
+    seconds = KAFKA_BACKLOG_SECONDS if any(member.kafka for member in group.members) else BACKLOG_SECONDS
+    lagging = {(at.topic, at.partition) for at in progress.known if at.lag}
+    suspects = [
+        member
+        for member in group.members
+        if any((place.topic, place.partition) in lagging for place in member.owned)
+        and (not member.HasField("commit_age_ms") or member.commit_age_ms >= seconds * 1000)
+    ]
+    if timeout < seconds:
+        return []
+    watch = Deadline(seconds)
+    while suspects and not watch.passed:
+        await asyncio.sleep(_LOOK_SECONDS)
+        try:
+            later = await groups.describe_group(client._cluster, group.group, Deadline(seconds))
+        except Retriable, UnknownGroup:
+            return []
+        suspects = [member for member in suspects if _offsets_owned(later, member) == _offsets_owned(group, member)]
+    return suspects
+
+
+def _offsets_owned(group: pb.DescribeGroupResponse, member: pb.GroupMember) -> dict[tuple[str, int], int]:
+    """Empty if it has left. A new group commits where it starts, which is no progress."""
+    offsets = {(one.partition.topic, one.partition.partition): one.offset for one in (*group.starts, *group.offsets)}
+    owned = (place for one in group.members if one.member_id == member.member_id for place in one.owned)
+    return {(place.topic, place.partition): offsets.get((place.topic, place.partition), 0) for place in owned}
 
 
 async def reset_group(

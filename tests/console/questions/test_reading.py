@@ -88,7 +88,7 @@ def newcomer(client, http, visit, browser):
 
 
 @pytest.mark.usefixtures("newcomer")
-def test_a_hung_group_reads_stuck_and_a_limit_has_one_unit(client, visit, browser):
+def test_a_hung_group_reads_stuck_and_a_limit_has_one_unit(client, run, visit, browser):
     client.topics.create("hung.orders")
     client.limits.set(prefix="hung.", stored_bytes=10_000)
     with client.producer(compression=None) as producer:
@@ -99,6 +99,7 @@ def test_a_hung_group_reads_stuck_and_a_limit_has_one_unit(client, visit, browse
         browser.find(".stat", "Stuck")
         visit("/groups?q=hung")
         browser.find(".badge", "stuck")
+        assert "hung, stuck" in run("group describe hung")
     until(lambda: any(one.count for one in client.limits.teams() if one.team == "hung."), "the bytes are counted")
     visit("/quotas")
     used, maximum = browser.find("tr", "hung.").find_elements("css selector", ".number")

@@ -7,7 +7,7 @@ import pytest
 from quorumlog.tools.notation.positions import Position
 from quorumlog.tools.operations.action import Guard
 from quorumlog.tools.operations.groups import describe_group, list_groups, reset_group
-from tests.outages.scenes import SOON_SECONDS, play
+from tests.outages.scenes import SOON_SECONDS, assigned, play
 
 pytestmark = pytest.mark.simulated
 
@@ -51,3 +51,22 @@ def test_what_no_leader_tells_is_unknown_and_blocks_no_other_topic():
             assert result.failure.retriable
 
     play(act)
+
+
+def test_a_member_is_stuck_if_it_commits_nothing_while_watched_and_not_for_having_been_idle():
+    async def act(scene):
+        async def is_stuck():
+            return (await describe_group(scene.client, GUARD, "g", watches=True)).value.is_stuck
+
+        async with scene.client.consumer("t", group="g", commit="manual") as consumer:
+            await assigned(consumer, 2)
+            await scene.send()
+            await asyncio.sleep(SOON_SECONDS)
+            assert await is_stuck()
+            watching = asyncio.create_task(is_stuck())
+            await asyncio.sleep(1)
+            assert await consumer.poll(timeout=1)
+            await consumer.commit()
+            assert not await watching
+
+    play(act, nodes=1)
