@@ -38,7 +38,8 @@ class QueueWalk:
         self._error = _first_line(arguments.text("error", ""))
         self._died_in = arguments.text("died_in", "")
         self._error_text = folded(arguments.text("error_text", ""))
-        self.selects = bool(view.filter or self._error or self._error_text or self._died_in)
+        self._state = arguments.choice("state", ("all", "retrying"))
+        self.selects = bool(view.filter or self._state != "all" or self._error or self._error_text or self._died_in)
         self._scanned = 0
         self._bound_reached = False
 
@@ -61,7 +62,7 @@ class QueueWalk:
             for record, appended_ms in zip(records, peeked.appended_ms, strict=True):
                 self._offset = record.offset + 1
                 self._scanned = self._scanned + 1
-                if self._in_group(record) and self.view.filter.matches(record):
+                if self._has_state(record) and self._in_group(record) and self.view.filter.matches(record):
                     yield record, appended_ms
             if not records or 0 < self._end <= self._offset:
                 self._partition = self._partition + 1
@@ -75,6 +76,9 @@ class QueueWalk:
         """Return the death of a match, if it is a dead letter."""
         assert self._deaths is not None
         return self._deaths.of(record)
+
+    def _has_state(self, record: Record) -> bool:
+        return self._state == "all" or (record.state is not None and record.state.status == self._state)
 
     def _in_group(self, record: Record) -> bool:
         if not (self._error or self._error_text or self._died_in):

@@ -84,7 +84,7 @@ API: Final = (
         queues.create,
         f"name topic start partitions priorities ordered_by follow_retention remember {queues.SETTING_PARAMETERS}",
     ),
-    Endpoint("GET", f"{_QUEUE}/records", queue_messages.peek, f"vhost error error_text died_in {_SEARCH}"),
+    Endpoint("GET", f"{_QUEUE}/records", queue_messages.peek, f"vhost state error error_text died_in {_SEARCH}"),
     Endpoint("POST", f"{_QUEUE}/records", sending.to_queue, f"vhost tag id {messages.RECORD_FIELDS} dry_run"),
     Endpoint("GET", f"{_QUEUE}/search", queue_messages.search, f"vhost {_SEARCH}"),
     Endpoint("GET", f"{_QUEUE}/errors", queue_messages.errors, f"vhost error error_text died_in cursor {_FILTER}"),

@@ -164,7 +164,7 @@ async function showLatest() {
 
 function restart(cursor = "") {
   const query = (form.applied = fieldsOf(form));
-  const everywhere = kind === "queue" && Object.keys(query).length && !query.error && !query.error_text && !query.died_in && !cursor;
+  const everywhere = kind === "queue" && Object.keys(query).length && !query.error && !query.error_text && !query.died_in && !query.state && !cursor;
   hideGroups();
   search = { query, url: everywhere ? `${base}/search` : url, gaps: {}, ...fromScratch(), cursor };
   $("#download").href = located(`${search.url}?${new URLSearchParams({ ...query, download: "jsonl" })}`);

@@ -16,12 +16,14 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes]
 def test_a_list_is_what_its_link_said(cluster, browser, visit, client, http):
     _acls_of_one_user(browser, visit, client)
     _letters_in_a_shared_queue(browser, visit, client)
+    _jobs_that_count_as_delayed(browser, visit, client)
     client.amqp.create_vhost("lists")
     with pika.BlockingConnection(pika.URLParameters(f"{cluster.amqp_urls[0]}lists?heartbeat=0")) as connection:
         channel = connection.channel()
         channel.confirm_delivery()
         _letters_from_before_an_exchange(browser, visit, client, channel)
         _a_job_in_a_retry_loop(browser, visit, client, channel)
+    _the_policy_of_a_queue(browser, visit, client)
     _mqtt_consumers(cluster, browser, visit)
     _schedules_of_two_virtual_hosts(browser, visit, client, http)
 
@@ -58,6 +60,28 @@ def _letters_in_a_shared_queue(browser, visit, client):
     browser.find("#question", "1 message")
     browser.confirm("purged: 1")
     assert [one.value for one in client.queues.peek("undelivered")] == [b"from letters2."]
+
+
+def _jobs_that_count_as_delayed(browser, visit, client):
+    client.queues.create("calls")
+    with client.producer() as producer:
+        producer.send("calls", "busy")
+        with client.worker("calls") as worker:
+            worker.get(timeout=30).nack(delay=3600)
+        producer.send("calls", "fresh")
+    visit("/queues/calls?tab=delayed")
+    browser.click("p a", "wait for a retry")
+    browser.click("#search button")
+    browser.find("#rows", "busy")
+    browser.find("#progress", "1 shown")
+
+
+def _the_policy_of_a_queue(browser, visit, client):
+    client.amqp.set_policy("fragile2", "^fragile2$", {"max-length": 5}, vhost="lists")
+    visit("/queues/fragile?vhost=lists")
+    browser.click("a", "Edit policy")
+    browser.find("h1", "Policies")
+    assert browser.texts("td b") == ["fragile"]
 
 
 def _reject(channel, queue, *, requeue):
