@@ -275,7 +275,7 @@ def _print_keys(found: dict[str, Any]) -> None:
     if found["paused_keys"]:
         print(f"paused keys in all: {found['paused_keys']}")
     if found["is_listing_keys"]:
-        note("the leader is still reading the backlog, so more jobs wait than are shown for the keys")
+        note("the leader has not sorted the whole backlog by key yet, so more jobs wait than are shown for the keys")
 
 
 def _key_cells(one: dict[str, Any]) -> Sequence[Cell]:

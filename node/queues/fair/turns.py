@@ -122,7 +122,7 @@ class KeyTurns:
         """For `QueueStats.problem`; usually empty."""
         if not self._listing.is_full:
             return ""
-        return "the newest messages take no turns yet, because too many wait; raise memory_bytes"
+        return "the memory for turns is used up, so the newest messages wait in order; raise memory_bytes"
 
     # Delivering.
 
