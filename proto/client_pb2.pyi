@@ -9672,7 +9672,7 @@ class DescribeSecurityResponse(_message.Message):
     def error(self) -> Global___Error: ...
     @_builtins.property
     def state(self) -> Global___SecuritySettings:
-        """absent in the answer to routes_of and stopped_by, which nodes of 0.8 ignore"""
+        """absent in the answer to routes_of and stopped_by"""
 
     @_builtins.property
     def routes(self) -> _containers.RepeatedCompositeFieldContainer[Global___UserRoute]: ...

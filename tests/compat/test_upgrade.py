@@ -12,13 +12,17 @@ import pytest
 
 import quorumlog
 from quorumlog.aio.cluster import Cluster
+from quorumlog.aio.managing.security import stopped_by
 from quorumlog.aio.rpc.channels import Connection
+from quorumlog.cli.operating import wait_for
 from quorumlog.common.mirrors.health import SILENT_SECONDS
 from quorumlog.node.metadata.features import NEWEST
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import QueuesStub, SecurityStub
 from quorumlog.tools.mirror.native_source import NativeSource
 from quorumlog.tools.mirror.source import SourceUnavailable
+from quorumlog.tools.operations.action import Guard
+from quorumlog.tools.operations.amqp import unbind
 from tests.compat import sample_data
 from tests.compat.nodes import SAMPLE_LISTENERS, listen
 from tests.compat.release import PREVIOUS, RELEASES, in_history
@@ -26,6 +30,7 @@ from tests.compat.workload import PARTITIONS
 from tests.harness.forking import run_cli
 from tests.harness.waiting import until
 from tests.node.listeners.kafka.wire import Wire
+from tests.node.mqtt.clients import Device
 from tests.tools.archiver.archivers import Archive, send
 
 pytestmark = [
@@ -232,6 +237,33 @@ def test_this_version_restores_a_group_into_nodes_of_the_release(release, make_c
         client.topics.delete("orders")
     cli(cluster, "backup", "restore", str(tmp_path / "backup"))
     assert cli(cluster, "consume", "orders", "-g", "billing", "-o", "start", "-n", "1") == "unread\n"
+
+
+def test_this_version_previews_and_removes_on_a_node_of_the_release(release, make_cluster, tmp_path):
+    cluster = make_cluster(nodes=1)
+    install(cluster.node(1), release)
+    with quorumlog.connect(cluster.up().bootstrap) as client:
+        client.amqp.declare_queue("jobs")
+        client.amqp.bind("amq.fanout", "jobs")
+        client.amqp.publish("", "jobs", b"spam")
+        assert json.loads(cli(cluster, "queue", "purge", "jobs", "--text", "spam", "--output", "json"))["purged"] == 1
+
+        policies = [{"vhost": "/", "name": name, "pattern": name, "definition": {"max-length": 5}} for name in "ab"]
+        (tmp_path / "policies.json").write_text(json.dumps({"policies": policies}))
+        cli(cluster, "amqp", "import", str(tmp_path / "policies.json"))
+        topology = client.amqp.describe()
+        assert len(topology.policies) == 2
+
+        (binding,) = (one for one in topology.bindings if one.source == "amq.fanout")
+        code = wait_for(client, unbind, Guard(30, dry_run=True), binding).preview.confirmation
+        assert wait_for(client, unbind, Guard(30, confirm=code), binding).value
+
+        with Device("lamp").open(cluster.mqtt_addresses[0]) as device:
+            device.send("lamp/state", b"on", retain=True)
+        clear = "mqtt", "retained", "clear", "lamp/#", "--output", "json"
+        code = json.loads(cli(cluster, *clear, "--dry-run"))["exactly"]
+        assert json.loads(cli(cluster, *clear, "--confirm", code))["cleared"] == 1
+        assert client._session.call(stopped_by(client._session.client._cluster, pb.PlannedChange(), 30)) is None
 
 
 def test_this_version_describes_a_queue_of_the_release_and_cannot_make_it_fair(release, make_cluster):

@@ -14,7 +14,7 @@ from quorumlog.aio.managing.security import describe_security
 from quorumlog.common.amqp.arguments import STREAM
 from quorumlog.common.amqp.grants import by_key
 from quorumlog.common.text import first_few
-from quorumlog.errors import AmqpRefused, InvalidRequest, LimitExceeded, NotAuthorized
+from quorumlog.errors import AmqpRefused, Fatal, LimitExceeded, NotAuthorized
 from quorumlog.tools.definitions.plan import Plan
 from quorumlog.tools.operations.action import Guard, Result, check_losses, check_shown
 from quorumlog.tools.operations.policy_remarks import policy_remarks
@@ -165,7 +165,9 @@ async def _imported_into(
         rows = await ask(losses.set_policies(accepted))
     except AmqpRefused, LimitExceeded:  # together they are too many, so the import will stop somewhere
         return separately
-    except InvalidRequest:  # until 0.10: older nodes preview one policy at a time
+    except Fatal as error:  # until 0.10: older nodes preview one policy at a time
+        if error.code != "UNSUPPORTED_VERSION":
+            raise
         return separately
     # A replaced policy may leave a queue to a lower one, whose limits apply until the import has replaced that too.
     for count, policy in enumerate(accepted[:-1], 1):

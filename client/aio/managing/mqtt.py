@@ -9,7 +9,7 @@ from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.core.arguments import require_text
-from quorumlog.errors import InvalidRequest
+from quorumlog.errors import Fatal
 from quorumlog.proto import mqtt_admin_pb2 as ma
 from quorumlog.proto.mqtt_admin_pb2_grpc import MqttAdminServiceStub
 from quorumlog.util import durations
@@ -152,7 +152,9 @@ class Mqtt:
         for batch in batched(listed, min(_PAGE_ROWS_MAX, _BATCH_BYTES // longest), strict=False):
             try:
                 count += await self._count("ClearRetained", ma.ClearRetainedRequest(listed=batch), "cleared", timeout)
-            except InvalidRequest:  # until 0.10: a node of 0.8 needs a selector
+            except Fatal as error:  # until 0.10: a node of 0.8 needs a selector
+                if error.code != "UNSUPPORTED_VERSION":
+                    raise
                 for one in batch:
                     count += await self.clear_retained(one.topic, user=one.user, timeout=timeout)
         return count

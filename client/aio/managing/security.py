@@ -15,7 +15,8 @@ from quorumlog.common.acls import Acl, acl_from_wire, acl_to_wire
 from quorumlog.common.amqp.grants import by_key
 from quorumlog.common.oidc.names import suggestion
 from quorumlog.core.arguments import require_text
-from quorumlog.errors import InvalidRequest, QuorumlogError, from_wire
+from quorumlog.core.versions import is_before_0_9
+from quorumlog.errors import Fatal, InvalidRequest, QuorumlogError, from_wire
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.scram import KEEP_PREVIOUS_MS_MAX, hash_password
@@ -112,20 +113,20 @@ async def routes_of(cluster: Cluster, user: str, timeout: Timeout) -> Sequence[p
     """The routes that a user has set up, and what its deletion would do to each."""
 
     async def call(connection: Connection, seconds: float) -> pb.DescribeSecurityResponse:
+        if is_before_0_9(connection.version):  # until 0.10
+            message = "a node of 0.8 does not list them, and lets a deleted user's routes and schedules go on"
+            raise Fatal(message, hint="upgrade the nodes, or delete those yourself", code="UNSUPPORTED_VERSION")
         return await connection.security.DescribeSecurity(pb.DescribeSecurityRequest(routes_of=user), timeout=seconds)
 
-    response = await cluster.ask_anyone(call, limit("timeout", timeout))
-    if response.HasField("state"):  # until 0.10
-        message = "a node of 0.8 does not list them, and lets a deleted user's routes and schedules go on"
-        raise from_wire(make_error(pb.UNSUPPORTED_VERSION, message, hint="upgrade the nodes, or delete those yourself"))
-    return response.routes
+    return (await cluster.ask_anyone(call, limit("timeout", timeout))).routes
 
 
 async def stopped_by(cluster: Cluster, planned: pb.PlannedChange, timeout: Timeout) -> Sequence[pb.UserRoute] | None:
     """The routes and schedules that a change of permissions would suspend. None if the node cannot tell."""
 
     async def call(connection: Connection, seconds: float) -> pb.DescribeSecurityResponse:
-        request = pb.DescribeSecurityRequest(stopped_by=planned)
+        is_old = is_before_0_9(connection.version)  # until 0.10: it refuses the field, and without it sends `state`
+        request = pb.DescribeSecurityRequest(stopped_by=None if is_old else planned)
         return await connection.security.DescribeSecurity(request, timeout=seconds)
 
     response = await cluster.ask_anyone(call, limit("timeout", timeout))

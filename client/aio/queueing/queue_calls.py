@@ -135,4 +135,10 @@ class RemoteQueue:
 
     async def redrive(self, request: pb.RedriveQueueRequest, deadline: Deadline) -> pb.RedriveQueueResponse:
         """Move one batch out of this dead-letter queue."""
-        return await self._ask(request.partition, lambda to, t: to.queues.RedriveQueue(request, timeout=t), deadline)
+
+        async def call(connection: Connection, seconds: float) -> pb.RedriveQueueResponse:
+            if request.selection.spare_retrying and is_before_0_9(connection.version):  # until 0.10: 0.8 refuses it
+                request.selection.spare_retrying = False
+            return await connection.queues.RedriveQueue(request, timeout=seconds)
+
+        return await self._ask(request.partition, call, deadline)
