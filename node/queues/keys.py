@@ -42,6 +42,12 @@ class KeyOrder:
         self._next[after] = message
         self._previous[message] = after
 
+    def move_to_front(self, message: QueueMessage) -> None:
+        """It must not be the first of its key."""
+        self.remove(message)
+        self.add(message)
+        self.first[message.key_hash] = message  # in a circle, the last one is before the first
+
     def remove(self, message: QueueMessage) -> bool:
         """Returns whether its key has other messages."""
         previous = self._previous.pop(message, message)

@@ -312,6 +312,26 @@ def test_a_redriven_message_changes_neither_the_order_nor_the_number_of_the_othe
     assert got == b"0 1 2 3 4 6 7".split()
 
 
+@pytest.mark.parametrize("lease_ms", [0, 60_000])
+@pytest.mark.parametrize("fair_by_key", [False, True])
+def test_a_running_job_keeps_its_key_from_a_redriven_one_under_a_new_leader(fair_by_key, lease_ms):
+    queue = Attached(ordered_by_key=True, fair_by_key=fair_by_key)
+    queue.send(b"dead", b"running", b"later", key=b"a")
+    queue.receive()
+    queue.settle(b"dead", "REJECT")
+    assert queue.receive(lease_ms=lease_ms) == [b"running"]
+    queue.log.restored_end = 3  # so that any leader epoch is accepted
+    queue.call(calls.settle, [pb.Settlement(action="REOPEN", lease={"offset": 0, "leader_epoch": 1})])
+    queue.run(2)
+    queue.fail_over()
+    queue.leases[b"running"].attempt = 1
+    assert not queue.settle(b"running", "RENEW").refused
+    assert queue.receive() == []
+    for settled, following in (b"running", b"dead"), (b"dead", b"later"):
+        queue.settle(settled, "ACK")
+        assert queue.receive() == [following]
+
+
 @pytest.mark.parametrize("prefetch", [1, 2])
 def test_an_ack_covers_what_its_key_had_before_that_delivery(prefetch):
     queue = behind_a_key(200, coalesce=True)

@@ -161,7 +161,7 @@ class History:
     def redrive(self):
         """Make the original of the latest dead letter wait again."""
         self.catch_up()
-        if not self.queue.dead or self.policy.ordered_by_key:  # a new leader would put it before its key's running job
+        if not self.queue.dead:
             return
         value, _ = self.queue.dead[-1]
         letters = len(self.queue.dead)
