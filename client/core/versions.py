@@ -41,9 +41,15 @@ def check_knows_settings(policy: pb.QueuePolicy, address: str, version: str) -> 
         "max_running_per_key": policy.max_running_per_key,
     }
     setting = next((name for name, value in added.items() if value), None)
-    if setting and is_before_0_9(version):
+    if setting:
+        check_is_0_9(setting, address, version)
+
+
+def check_is_0_9(feature: str, address: str, version: str) -> None:  # until 0.10
+    """Raise Fatal if a node is too old for a `feature` of 0.9, such as "fair_by"."""
+    if is_before_0_9(version):
         raise Fatal(
-            f"{setting} needs release 0.9, but the node at {address} runs {version[:40]}",
+            f"{feature} needs release 0.9, but the node at {address} runs {version[:40]}",
             hint="upgrade all nodes, and then run quorumlog cluster upgrade",
             code="UNSUPPORTED_VERSION",
         )

@@ -266,7 +266,7 @@ def test_this_version_previews_and_removes_on_a_node_of_the_release(release, mak
         assert client._session.call(stopped_by(client._session.client._cluster, pb.PlannedChange(), 30)) is None
 
 
-def test_this_version_describes_a_queue_of_the_release_and_cannot_make_it_fair(release, make_cluster):
+def test_this_version_describes_a_queue_of_the_release_and_can_neither_make_it_fair_nor_pause_it(release, make_cluster):
     cluster = make_cluster(nodes=1)
     install(cluster.node(1), release)
     with quorumlog.connect(cluster.up().bootstrap) as client:
@@ -276,6 +276,14 @@ def test_this_version_describes_a_queue_of_the_release_and_cannot_make_it_fair(r
                 change("jobs", fair_by="key")
             assert refused.value.code == "UNSUPPORTED_VERSION"
         described = client.queues.describe("jobs")
+        with client.producer() as producer:
+            producer.send("jobs", b"")
+        with client.worker("jobs") as worker:
+            job = worker.get(timeout=30)
+            for pause_or_resume in lambda: job.release(delay=60, pause="queue"), lambda: client.queues.resume("jobs"):
+                with pytest.raises(quorumlog.Fatal, match="cluster upgrade"):
+                    pause_or_resume()
+            job.ack().result()
     assert (described.fair_by, described.keys) == (None, ())
 
 

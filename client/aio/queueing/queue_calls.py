@@ -8,7 +8,7 @@ from typing import Self
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Call, Cluster, Deadline
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.core.arguments import require_queue_name
-from quorumlog.core.versions import is_before_0_9
+from quorumlog.core.versions import check_is_0_9, is_before_0_9
 from quorumlog.errors import NotAuthorized, UnknownQueue
 from quorumlog.proto import client_pb2 as pb
 
@@ -83,7 +83,12 @@ class RemoteQueue:
 
         async def one(partition: int) -> pb.ResumeQueueResponse:
             request = pb.ResumeQueueRequest(source=self.source(partition), key_hash=key_hash)
-            return await self._ask(partition, lambda to, t: to.queues.ResumeQueue(request, timeout=t), deadline)
+
+            async def call(connection: Connection, seconds: float) -> pb.ResumeQueueResponse:
+                check_is_0_9("ending a pause", connection.address, connection.version)  # until 0.10
+                return await connection.queues.ResumeQueue(request, timeout=seconds)
+
+            return await self._ask(partition, call, deadline)
 
         responses = await asyncio.gather(*map(one, range(self.partitions)))
         return len({ended for response in responses for ended in response.key_hashes})
