@@ -75,7 +75,7 @@ class EntryLog(ReplicaQueueLog):
     def _read_later(self, offset, size_bytes, done):
         def finish():
             first = bisect_right(self._bases, offset) - 1
-            stop = min(first + size_bytes // len(self._entries[first].data), len(self._entries))
+            stop = min(first + max(1, size_bytes // len(self._entries[first].data)), len(self._entries))
             entries = self._entries[first:stop]
             assert all_intact([entry.data for entry in entries])
             self.read_bytes += sum(len(entry.data) for entry in entries)

@@ -17,7 +17,7 @@ from quorumlog.node.queues.fair.lane import KeyLane
 from quorumlog.node.queues.fair.line import Line
 from quorumlog.node.queues.log import NO_RECORD, BatchedLog, Decode, QueueLog, Row
 from quorumlog.node.queues.priorities.kept import KeptBudget, KeptRecords
-from quorumlog.node.queues.priorities.reader import LOOK_BACK, PLANNED_SHARE, RECORD_BYTES_MAX, RECORD_OVERHEAD_BYTES
+from quorumlog.node.queues.priorities.reader import LOOK_BACK, PLANNED_SHARE, RECORD_OVERHEAD_BYTES
 from quorumlog.node.queues.replicated.removed import BITMAP_OFFSETS
 
 CACHED_LANES_MAX: Final = 16
@@ -68,9 +68,8 @@ class LaneReader:
 
     def _depth(self, line: Line) -> int:
         """How many records of a lane are wanted: the next, and as many as all lanes can keep. 0: pick none."""
-        record_bytes = self._record_bytes()
-        fitting = int(PLANNED_SHARE * self._kept.share_bytes) // record_bytes
-        if self._batches is None or record_bytes > RECORD_BYTES_MAX or fitting < KEPT_MIN:
+        fitting = int(PLANNED_SHARE * self._kept.share_bytes) // self._record_bytes()
+        if self._batches is None or fitting < KEPT_MIN:
             return 0
         return min(WANTED_MAX, 1 + fitting // max(1, len(line.lanes)))
 

@@ -202,3 +202,17 @@ def test_keys_of_unequal_size_are_drained_in_few_passes_over_the_log(monkeypatch
     assert {record.key for record in got[: len(set(sent))]} == set(sent)
     assert queue.log.read_bytes < 40 * len(sent) * len(queue_on_entries.VALUE)
     assert (queue.usage.lane_bytes, queue.usage.kept.size_bytes) == (0, 0)
+
+
+def test_large_jobs_that_share_a_batch_share_its_read(monkeypatch):
+    monkeypatch.setattr(cache, "CACHE_BYTES_MAX", 1 << 20)
+    monkeypatch.setattr(queue_on_entries, "VALUE", bytes(20_000))
+    monkeypatch.setattr(queue_on_entries, "BATCH_RECORDS", 20)
+    monkeypatch.setattr(queue_on_entries, "SLOTS", 4)
+    sent = [b"%d" % (offset // 20) for offset in range(400)]
+    queue = queue_on_entries.Queue(fair_by_key=True)
+    queue.append(sent)
+    queue.run()
+    queue.log.read_bytes = 0
+    queue.work_until(len(sent))
+    assert queue.log.read_bytes < 4 * len(sent) * len(queue_on_entries.VALUE)
