@@ -30,7 +30,10 @@ gRPC call takes several.
 """
 REST_SECONDS_MAX: Final = 1.0
 INDEX_STEP_SECONDS: Final = 0.001
-"""How long a step of indexing goes on. A write waits for several steps, and takes only a few milliseconds itself."""
+"""A step of indexing on an idle node. A write waits for several steps, and takes only a few milliseconds itself."""
+INDEX_LATE_SHARE: Final = 0.5
+"""On a busy node, a step begins late, and goes on for this share of its delay. Requests wait that long anyway."""
+INDEX_STEP_SECONDS_MAX: Final = 0.01
 INDEX_PIECES_MAX: Final = 32
 INDEX_SILENCE_SECONDS: Final = 1.0
 """An indexer that makes no step for so long loses its turn."""
@@ -178,13 +181,15 @@ class Scanner:
 
     def _index_step(self, index: Callable[[], bool]) -> None:
         began = self._clock.now()
+        delay = began - self._node.indexing_rests_until
+        seconds = min(max(INDEX_STEP_SECONDS, INDEX_LATE_SHARE * delay), INDEX_STEP_SECONDS_MAX)
         keeps_turn = not self._log.problem
         try:
             for _ in range(INDEX_PIECES_MAX):
                 if not index():
                     keeps_turn = False
                     break
-                if self._clock.now() - began >= INDEX_STEP_SECONDS:
+                if self._clock.now() - began >= seconds:
                     break
         finally:
             now = self._clock.now()

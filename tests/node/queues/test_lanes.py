@@ -182,6 +182,23 @@ def test_listings_take_turns_and_rest_and_none_waits_for_a_queue_that_is_gone(mo
     assert queues[2].dispatcher.turns.busiest(1).is_complete
 
 
+def test_on_a_busy_node_the_listing_gets_up_to_half_as_much_time_as_the_other_work(monkeypatch):
+    queue = Attached()
+    fill(queue, b"a", 4000)
+    other_seconds = 16 * scanner.INDEX_STEP_SECONDS
+
+    def slow_read(*arguments, read_run=queue.log.read_run):
+        queue.clock.advance(scanner.INDEX_STEP_SECONDS)
+        return read_run(*arguments)
+
+    monkeypatch.setattr(queue.log, "read_run", slow_read)
+    queue.alter(fair_by_key=True)
+    for _ in range(3):
+        began = queue.clock.now() + other_seconds
+        queue.run(other_seconds)
+        assert other_seconds / 4 < queue.clock.now() - began < other_seconds * 0.6
+
+
 @pytest.mark.slow
 def test_keys_of_unequal_size_are_drained_in_few_passes_over_the_log(monkeypatch):
     monkeypatch.setattr(cache, "CACHE_BYTES_MAX", 200_000)
