@@ -11,12 +11,14 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 import quorumlog
+from quorumlog.aio.activity.admin import ask_activity
 from quorumlog.aio.cluster import Cluster
 from quorumlog.aio.managing.security import stopped_by
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.cli.operating import wait_for
 from quorumlog.common.mirrors.health import SILENT_SECONDS
 from quorumlog.node.metadata.features import NEWEST
+from quorumlog.proto import activity_pb2 as ap
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import QueuesStub, SecurityStub
 from quorumlog.tools.mirror.native_source import NativeSource
@@ -280,6 +282,9 @@ def test_this_version_describes_a_queue_of_the_release_and_can_neither_make_it_f
             producer.send("jobs", b"")
         with client.worker("jobs") as worker:
             job = worker.get(timeout=30)
+            request = ap.ActivityRequest(consumers=True, mqtt_filters=True)  # as a console of this version asks
+            (answer,) = client._session.call(ask_activity(client._session.client._cluster, request, 30))
+            assert [one.queue for one in answer.consumers] == ["jobs"]
             for pause_or_resume in lambda: job.release(delay=60, pause="queue"), lambda: client.queues.resume("jobs"):
                 with pytest.raises(quorumlog.Fatal, match="cluster upgrade"):
                     pause_or_resume()

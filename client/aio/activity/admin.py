@@ -5,6 +5,7 @@ import logging
 from collections.abc import Iterable
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
+from copy import copy
 from typing import Final
 
 from quorumlog.aio.activity.merging import merge_connections, merge_consumers, merge_queues
@@ -14,6 +15,7 @@ from quorumlog.aio.cluster import ATTEMPT_SECONDS, METADATA_SECONDS, Cluster, De
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.aio.rpc.requests import ask_nodes
 from quorumlog.common.findings import nodes_named
+from quorumlog.core.versions import is_before_0_9
 from quorumlog.errors import NoLeader, QuorumlogError
 from quorumlog.proto import activity_pb2 as ap
 from quorumlog.proto.activity_pb2_grpc import ActivityStub
@@ -104,7 +106,11 @@ async def ask_activity(cluster: Cluster, request: ap.ActivityRequest, timeout: T
     errors: list[QuorumlogError] = []
 
     async def call(connection: Connection, seconds: float) -> ap.ActivityResponse:
-        return await ActivityStub(connection.calls).DescribeActivity(request, timeout=seconds)
+        known = request
+        if request.mqtt_filters and is_before_0_9(connection.version):  # until 0.10: 0.8 refuses the field
+            known = copy(request)
+            known.mqtt_filters = False
+        return await ActivityStub(connection.calls).DescribeActivity(known, timeout=seconds)
 
     async def ask(address: str) -> None:
         try:
