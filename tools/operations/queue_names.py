@@ -1,12 +1,9 @@
 """Finds the topic that a user means, who may have named a queue."""
 
-from contextlib import suppress
-
 from quorumlog.aio.activity.types import QueueActivity
 from quorumlog.aio.client import Client
 from quorumlog.aio.queueing.names import find_queue, unknown_queue
-from quorumlog.errors import InvalidRequest, NotAuthorized, UnknownTopic
-from quorumlog.proto.names import NameInvalid, check_name
+from quorumlog.errors import InvalidRequest, NotAuthorized
 from quorumlog.tools.operations.messages.sending import Destination, destination_of
 
 
@@ -15,7 +12,7 @@ async def destination_named(client: Client, name: str, vhost: str | None, timeou
 
     A name that stands for nothing is returned as a topic, so that the caller's next request reports it.
     """
-    if vhost is None and await _may_be_topic(client, name, timeout):
+    if vhost is None and await _is_topic(client, name, timeout):
         return Destination(name)
     if vhost == "/" and not await client.activity.queues(name, vhost=vhost, timeout=timeout):
         vhost = None
@@ -24,15 +21,10 @@ async def destination_named(client: Client, name: str, vhost: str | None, timeou
     return await destination_of(client, queue, timeout)
 
 
-async def _may_be_topic(client: Client, name: str, timeout: float) -> bool:
-    # Without the permission, the request itself is refused with all that it lacks.
-    with suppress(NotAuthorized):
-        try:
-            check_name("topic", name)
-            await client._cluster.topic(name, timeout)
-        except NameInvalid, UnknownTopic:
-            return False
-    return True
+async def _is_topic(client: Client, name: str, timeout: float) -> bool:
+    # Asked for a queue's name, a node would count a refusal, and `doctor` would warn of it.
+    _, topics = await client._cluster.list_topics(timeout)
+    return any(topic.description.name == name for topic in topics)
 
 
 async def target_named(
