@@ -5,7 +5,9 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 
 from quorumlog.aio.activity.admin import ask_activity
-from quorumlog.aio.queueing.names import delayed_exchanges, is_stream
+from quorumlog.aio.cluster import Deadline
+from quorumlog.aio.queueing.names import delayed_exchanges, group_kind, is_stream
+from quorumlog.aio.queueing.queue_calls import queues_of_topic
 from quorumlog.common.findings.archives import ARCHIVE_ID, is_archive_group, only_archived
 from quorumlog.common.text import first_few
 from quorumlog.console.accounts import TIMEOUT, Account
@@ -27,6 +29,7 @@ from quorumlog.tools.operations.topics import create_topic, delete_topic, replic
 from quorumlog.util.durations import period_seconds
 
 _ARCHIVED_SECONDS = 2.0
+_GROUPS_SECONDS = 2.0
 _STATISTICS = ("size_bytes", "records_per_second", "leaderless", "under_replicated")
 
 
@@ -158,18 +161,7 @@ async def consumers(account: Account, arguments: Arguments, name: str) -> Json:
             rows.append(row | {"archiver": is_archive_group(group)})
             if row["lag"] is None and not is_sampled:
                 unknown += found.unknown
-    rows += [
-        {
-            "kind": "queue",
-            "name": one.name,
-            "vhost": one.vhost,
-            "members": one.consumers if one.complete else None,
-            "lag": one.ready if one.complete and not is_stream(one) else None,
-            "archiver": False,
-        }
-        for one in await client.activity.queues(timeout=TIMEOUT)
-        if one.topic == name
-    ]
+    rows += await _queue_readers(account, name)
     if name == MQTT_MESSAGES:
         sessions, unseen = await mqtt.readers(account)
         rows += sessions
@@ -179,6 +171,30 @@ async def consumers(account: Account, arguments: Arguments, name: str) -> Json:
     what = f"who holds overdue records in partition {numbers}"
     unknown += account.monitor.answers.unknown("holders", held.unknown_partitions, what, "no leader can tell")
     return {"consumers": arguments.page(rows, "name"), **holders_json(held), "unknown": unknown}
+
+
+async def _queue_readers(account: Account, topic: str) -> list[Json]:
+    """A queue through which a group reads is listed as that group."""
+    queues = [one for one in await account.client.activity.queues(timeout=TIMEOUT) if one.topic == topic]
+    definitions = {}
+    with suppress(Retriable):  # a listing must work without a metadata leader
+        found = await queues_of_topic(account.cluster, topic, Deadline(_GROUPS_SECONDS)) if queues else []
+        definitions = {one.name: one for one in found if one.group}
+    rows = []
+    for one in queues:
+        row = {
+            "kind": "queue",
+            "name": one.name,
+            "queue": one.name,
+            "vhost": one.vhost,
+            "members": one.consumers if one.complete else None,
+            "lag": one.ready if one.complete and not is_stream(one) else None,
+            "archiver": False,
+        }
+        if (definition := definitions.get(one.stored_as or "")) is not None:
+            row |= {"kind": group_kind(definition), "name": definition.group}
+        rows.append(row)
+    return rows
 
 
 async def create(account: Account, arguments: Arguments) -> Json:

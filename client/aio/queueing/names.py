@@ -13,6 +13,8 @@ from quorumlog.aio.queueing.shared_letters import length_of
 from quorumlog.common.amqp.arguments import DELAYED_PREFIX, STREAM
 from quorumlog.core.queues.settings import QueueDescription
 from quorumlog.errors import InvalidRequest, QuorumlogError, UnknownQueue
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.names import ROCKETMQ_GROUP
 
 EXCHANGES_SECONDS: Final = 2.0
 NO_LEADER_ANSWERS: Final = "a partition has no leader that answers"
@@ -66,6 +68,11 @@ def unknown_queue(name: str, vhost: str, hint: str) -> UnknownQueue:
 def is_stream(queue: QueueActivity) -> bool:
     """Whether it is an AMQP stream, whose `stored_as` is a topic."""
     return queue.amqp is not None and queue.amqp.type == STREAM
+
+
+def group_kind(queue: pb.Queue) -> str:
+    """What users call the group that reads a topic through this queue."""
+    return "RocketMQ group" if queue.group_type == ROCKETMQ_GROUP else "share group"
 
 
 def is_work_queue(queue: QueueActivity) -> bool:

@@ -2,6 +2,7 @@
 
 import json
 
+import confluent_kafka as ck
 import pika
 import pytest
 
@@ -25,6 +26,7 @@ def test_a_list_is_what_its_link_said(cluster, browser, visit, client, http):
         _a_job_in_a_retry_loop(browser, visit, client, channel)
     _the_policy_of_a_queue(browser, visit, client)
     _mqtt_consumers(cluster, browser, visit)
+    _a_share_group(cluster, browser, visit, client)
     _schedules_of_two_virtual_hosts(browser, visit, client, http)
 
 
@@ -130,6 +132,22 @@ def _mqtt_consumers(cluster, browser, visit):
         assert browser.texts("td b") == ["lamp"]
 
 
+def _a_share_group(cluster, browser, visit, client):
+    client.topics.create("tickets", partitions=1)
+    with ck.ShareConsumer({"bootstrap.servers": cluster.kafka_bootstrap, "group.id": "help desk"}) as consumer:
+        consumer.subscribe(["tickets"])
+
+        def has_joined():
+            consumer.poll(0.1)
+            return any(queue.topic == "tickets" for queue in client.activity.queues())
+
+        until(has_joined, "the group has its queue")
+    visit("/topics/tickets/consumers")
+    assert browser.texts("td .badge") == ["share group"]
+    browser.click("td a", "help desk")
+    browser.find("h1", "help_desk.tickets")
+
+
 def _schedules_of_two_virtual_hosts(browser, visit, client, http):
     for vhost in "lists", "lists2":
         client.amqp.create_vhost(vhost)
@@ -166,6 +184,7 @@ def test_a_message_goes_where_its_form_says(cluster, browser, visit, client, tmp
         1,
     ]
     assert [one.value for one in client.queues.peek("parcels-fr")] == [b"wine", b"cheese"]
+    assert [one for one in cluster.node(1).status().refusals if "parcels" in one.message] == []
 
 
 def test_a_schedule_is_found_by_the_name_that_it_was_put_with(client, run):

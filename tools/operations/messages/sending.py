@@ -9,7 +9,7 @@ from quorumlog.aio.activity.types import QueueActivity
 from quorumlog.aio.client import Client
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.queueing import queue_calls
-from quorumlog.aio.queueing.names import stored_as
+from quorumlog.aio.queueing.names import group_kind, stored_as
 from quorumlog.common.mqtt_matching import covers
 from quorumlog.common.text import first_few
 from quorumlog.core.producer.batch import Headers
@@ -85,13 +85,14 @@ async def other_queues(client: Client, guard: Guard, queue: pb.Queue, tag: str |
     for other in await queue_calls.queues_of_topic(client._cluster, queue.topic, Deadline(guard.timeout)):
         if other.name == queue.name:
             continue
+        name = f"that of {group_kind(other)} {other.group}" if other.group else other.name
         shared = [one for one in sent if one in other.policy.tags]
         if not other.policy.tags or (sent and shared == sent):
-            names.append(other.name)
+            names.append(name)
         elif shared:
-            names.append(f"{other.name} (with the tag {' or '.join(shared)})")
+            names.append(f"{name} (with the tag {' or '.join(shared)})")
         elif _key_filters(other):
-            names.append(f"{other.name} (if the key matches)")
+            names.append(f"{name} (if the key matches)")
     return Result(sorted(names))
 
 
