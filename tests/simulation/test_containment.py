@@ -21,6 +21,7 @@ from quorumlog.node.compaction.cleaner import Cleaner
 from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.queues.dispatcher import Dispatcher
+from quorumlog.node.queues.throttle import Throttle
 from quorumlog.node.replica.partition import PartitionMachine
 from quorumlog.node.storage.log import batches
 from quorumlog.node.storage.log.raft_log import StoredRaftLog
@@ -114,7 +115,7 @@ def test_a_queue_is_not_rebuilt_before_its_last_update_is_applied():
     others(world, leader(world))[0].hold_syncs()
     worker.jobs[0].ack()
     work(world, worker, seconds=0.3)
-    with bug(Dispatcher, "stats"):
+    with bug(Throttle, "demand"):  # a part of its counts
         leader(world).broker.parts.reporting.status()
     world.run(0.7)
     assert stats(world).error.code == pb.NOT_YET_AVAILABLE

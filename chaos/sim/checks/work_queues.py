@@ -68,10 +68,10 @@ def broken_by_dispatcher(dispatcher: Dispatcher) -> Iterator[str]:
     # last commit says, so that the next leader knows which ones may have been delivered.
     if dispatcher._committed_taken > dispatcher.backlogs.taken:
         yield "a dispatcher is behind its replicated state"
-    if dispatcher._window > dispatcher._state.window:
+    if dispatcher._window > dispatcher.state.window:
         yield "a dispatcher uses a window that is not committed"
     # A resignation tells the next leader that this one has stopped delivering.
-    if dispatcher._state.resignation is not None and not dispatcher._resigned:
+    if dispatcher.state.resignation is not None and not dispatcher._resigned:
         yield "a dispatcher may deliver although its resignation is in force"
 
 

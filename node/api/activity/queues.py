@@ -9,6 +9,7 @@ from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.queues.dispatcher import Dispatcher
 from quorumlog.node.queues.replicated.message import Status
+from quorumlog.node.queues.requests.stats import stats_of
 from quorumlog.proto import activity_pb2 as ap
 from quorumlog.proto import client_pb2 as pb
 
@@ -80,7 +81,7 @@ def _describe_stream(stream: LedStream) -> ap.Partition:
 
 
 def _describe_partition(dispatcher: Dispatcher, partition: int) -> ap.Partition:
-    stats = dispatcher.stats()
+    stats = stats_of(dispatcher)
     starts = dispatcher.queue.start_offsets
     stats.source.partition = partition
     stats.leader_epoch = dispatcher.log.term

@@ -23,6 +23,7 @@ from quorumlog.node.queues.capacity import OPEN_RESERVED, NodeUsage
 from quorumlog.node.queues.dispatcher import Dispatcher
 from quorumlog.node.queues.replicated.message import Status
 from quorumlog.node.queues.replicated.move_receipts import MoveReceipts
+from quorumlog.node.queues.requests.stats import stats_of
 from quorumlog.node.storage.datadir.files import FileSystem
 from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
@@ -323,7 +324,7 @@ class TransientQueues:
             used, key=lambda one: (not (one in full or logs[one].problem), -logs[one].spilled_bytes)
         ):
             queue = self._cluster.catalogue.amqp.transient[queue_id]
-            stats = self._queues[queue_id][0].stats()
+            stats = stats_of(self._queues[queue_id][0])
             obstacle = self.spiller.obstacle(queue_id) if queue_id in full else ""
             if (found := transient_finding(queue, stats, logs[queue_id], obstacle)) is not None:
                 yield found

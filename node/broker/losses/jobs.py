@@ -6,6 +6,7 @@ from math import ceil, inf
 from quorumlog.node.broker.losses.rows import Loss, of_queue
 from quorumlog.node.queues.dispatcher import Dispatcher
 from quorumlog.node.queues.replicated.message import Status
+from quorumlog.node.queues.requests.stats import stats_of
 from quorumlog.proto import client_pb2 as pb
 
 
@@ -23,7 +24,7 @@ def purged(dispatcher: Dispatcher) -> list[Loss]:
 def _waiting_and(dispatcher: Dispatcher, others: int) -> list[Loss]:
     precision = Loss.AT_MOST if _has_uncounted_gaps(dispatcher) else Loss.EXACT
     return [
-        of_queue(dispatcher.queue, Loss.JOBS, dispatcher.stats().ready + others, precision),
+        of_queue(dispatcher.queue, Loss.JOBS, stats_of(dispatcher).ready + others, precision),
         of_queue(dispatcher.queue, Loss.RETRYING, dispatcher.table.counts[Status.DELAYED]),
     ]
 
@@ -55,7 +56,7 @@ def over_limits(dispatcher: Dispatcher, after: pb.QueuePolicy, expired_end: int)
     """The waiting messages that new settings remove. Those before the offset `expired_end` outlive the new ttl."""
     before = dispatcher.queue.policy
     table = dispatcher.table
-    waiting = dispatcher.stats().ready + table.counts[Status.DELAYED]
+    waiting = stats_of(dispatcher).ready + table.counts[Status.DELAYED]
     if narrows_tags(before, after):
         return of_queue(dispatcher.queue, Loss.JOBS, waiting, Loss.AT_MOST)
     opened = sum(one.offset < expired_end and one.status < Status.LEASED for one in table.open.values())

@@ -32,6 +32,7 @@ from quorumlog.node.queues.key_scan import KeyMatches, KeyScan, can_share_scan
 from quorumlog.node.queues.limits import is_bounded, rejects_when_full
 from quorumlog.node.queues.replicated.state import QueueState
 from quorumlog.node.queues.requests.job_call import JobCall, check_request
+from quorumlog.node.queues.requests.stats import stats_of
 from quorumlog.node.queues.scanner import SCAN_AT_ONCE
 from quorumlog.node.queues.watch import QueueWatch
 from quorumlog.node.replica.replica import Replica
@@ -158,7 +159,7 @@ class QueuesHandler(Service):
         """The counts of each queue on each led partition."""
         for led in self._led.values():
             for dispatcher in list(led.dispatchers.values()):
-                if (stats := dispatcher.guard(dispatcher.stats)) is None:
+                if (stats := dispatcher.guard(stats_of, dispatcher)) is None:
                     continue
                 partition = led.log.replica.descriptor.partition
                 stats.source.partition = partition

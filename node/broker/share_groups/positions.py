@@ -8,6 +8,7 @@ from quorumlog.node.broker.core.leader_rpc import LeaderRpc
 from quorumlog.node.broker.fetch.list_offsets import ListOffsetsHandler
 from quorumlog.node.broker.queues.service import QueuesHandler
 from quorumlog.node.metadata.topics import Topic
+from quorumlog.node.queues.requests.stats import stats_of
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import Position, PositionQuery
 
@@ -61,7 +62,7 @@ class PositionCalls:
         if query.HasField("log"):
             self._offsets.list_offsets(pb.ListOffsetsRequest(partitions=[query.log]), on_listed)
         elif found := self._queues.find(query.queue, lambda error: reply(Position(error=error))):
-            stats = found.stats()
+            stats = stats_of(found)
             log = found.log
             unsettled = stats.ready + stats.leased + stats.delayed - log.delayed
             missed = stats.totals.get("missed", 0)

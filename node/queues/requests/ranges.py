@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from quorumlog.node.queues.dispatcher import Dispatcher
 from quorumlog.node.queues.replicated.message import LeaseHolder
+from quorumlog.node.queues.requests.stats import stats_of
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 
@@ -23,7 +24,7 @@ def settle_ranges(
 ) -> pb.WorkResponse | None:
     """Apply ranges that do not overlap, or return their refusal. Offsets below the floor are skipped."""
     if _first_missing(holder, ranges) is not None:
-        floor = dispatcher.stats().floor_offset
+        floor = stats_of(dispatcher).floor_offset
         ranges = [one._replace(start=max(one.start, floor)) for one in ranges]
         if (missing := _first_missing(holder, ranges)) is not None:
             last = next(one.stop - 1 for one in ranges if missing < one.stop)

@@ -11,6 +11,7 @@ from quorumlog.node.queues.replicated import packing
 from quorumlog.node.queues.replicated.message import Status
 from quorumlog.node.queues.replicated.state import PartitionQueues
 from quorumlog.node.queues.requests import calls
+from quorumlog.node.queues.requests.stats import stats_of
 from quorumlog.node.queues.unsettled import Unsettled, is_pending
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
@@ -106,7 +107,7 @@ class History:
         self.queue.run(1.01)
         check_invariants(self.queue)
         self.forget(int(value) for value, _ in self.queue.dead)
-        found, stats = peek(self.queue), self.queue.dispatcher.stats()
+        found, stats = peek(self.queue), stats_of(self.queue.dispatcher)
         self.forget(self.covered.difference(found))
         assert found == [offset for offset in self.unsettled if offset in self.log._records]
         waiting = self.unsettled.keys() - self.running.keys()
@@ -288,7 +289,7 @@ def test_the_state_stays_small_enough_for_a_backup(monkeypatch):
     assert queue.receive() + queue.receive() == [b"first"]
     queue.run(2)
     assert share * queue.log.state.stored().ByteSize() < MESSAGE_SIZE_BYTES_MAX
-    assert queue.dispatcher.stats().problem
+    assert stats_of(queue.dispatcher).problem
     queue.settle(b"first", "ACK")
     assert len(queue.receive()) == 1
 

@@ -7,6 +7,7 @@ import pytest
 from quorumlog.node.queues import backlog, capacity, dispatcher, removals, scanner
 from quorumlog.node.queues.replicated import state
 from quorumlog.node.queues.requests import calls
+from quorumlog.node.queues.requests.stats import stats_of
 from quorumlog.proto import client_pb2 as pb
 from tests.node.queues.rig import Attached, Log
 
@@ -74,7 +75,7 @@ def check_random_history(rng, alters_tags, *, fair):
     log.reads_max = float("inf")
     queue.dispatcher.wake()
     queue.run(5)
-    expected = len(acked) + queue.dispatcher.stats().ready
+    expected = len(acked) + stats_of(queue.dispatcher).ready
     while work(10, 1):
         pass
     assert len(acked) == expected
@@ -93,7 +94,7 @@ def test_a_trim_reads_one_block_and_lets_a_running_job_finish():
     assert queue.log.reads <= state.BLOCK_OFFSETS
     assert not queue.settle(b"0", "ACK", strict=True).refused
     queue.settle(b"1", "NACK")
-    stats = queue.dispatcher.stats()
+    stats = stats_of(queue.dispatcher)
     assert (stats.ready, stats.totals["missed"], queue.dead, queue.receive(1)) == (3000, 2999, [], [b"3000"])
 
 
@@ -124,7 +125,7 @@ def test_a_held_message_whose_record_is_removed_is_missed_when_it_returns(seed):
             queue.settle(value, action, delay_ms=1000)
     for _ in range(60):
         queue.run(1)
-    stats = queue.dispatcher.stats()
+    stats = stats_of(queue.dispatcher)
     assert (stats.ready, stats.leased, stats.totals["missed"]) == (12 - len(removed), 0, len(removed))
     assert queue.log.state.counted_passes == queue.log.passes
 
@@ -198,7 +199,7 @@ def test_a_receive_with_a_length_waits_for_its_commit_and_gives_back_if_it_is_ca
     queue.log.held = held = []
     poll = calls.receive(queue.dispatcher, pb.ReceiveRequest(lease_ms=10**6), replies.append)
     queue.run()
-    assert (replies, queue.dispatcher.stats().leased) == ([], 2)
+    assert (replies, stats_of(queue.dispatcher).leased) == ([], 2)
     queue.dispatcher.workers.detach(poll)
     queue.log.held = None
     queue.log.commit(*held.pop())
@@ -236,7 +237,7 @@ def test_a_new_leader_writes_off_what_a_cursor_passed_before_it_was_counted(monk
         assert queue.receive(1) == [b"%d" % (state.BLOCK_OFFSETS - 1)]
     queue.fail_over()
     queue.run(5)
-    assert (queue.dispatcher.stats().ready, queue.log.state.totals["missed"]) == (1, state.BLOCK_OFFSETS - 1)
+    assert (stats_of(queue.dispatcher).ready, queue.log.state.totals["missed"]) == (1, state.BLOCK_OFFSETS - 1)
 
 
 @pytest.mark.sweep(quick=3)
@@ -352,7 +353,7 @@ def test_priorities_and_limits_apply_right_after_a_burst(follows, monkeypatch):
     queue = slow_to_read(max_length=100, drop_head=True, follows_retention=follows)
     queue.send(*[b"old"] * 100)
     queue.send(*[b"new"] * 100)
-    assert (queue.dispatcher.stats().ready, queue.receive(1)) == (100, [b"new"])
+    assert (stats_of(queue.dispatcher).ready, queue.receive(1)) == (100, [b"new"])
 
 
 @pytest.mark.parametrize("follows", [False, True])
@@ -393,4 +394,4 @@ def test_a_backlog_that_is_small_for_its_topic_is_counted_at_once(partitions, re
         return dispatcher.Dispatcher(queue.definition, None, *parts, partitions=partitions)
 
     queue, usage = Attached(tags=["rare"]), capacity.NodeUsage()
-    assert [start().stats().ready for _ in range(3)] == ready
+    assert [stats_of(start()).ready for _ in range(3)] == ready

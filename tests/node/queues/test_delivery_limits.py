@@ -7,6 +7,7 @@ import pytest
 
 from quorumlog.common.queues.rates import per_second
 from quorumlog.core.queues.session import WorkSession
+from quorumlog.node.queues.requests.stats import stats_of
 from quorumlog.proto import client_pb2 as pb
 from tests.node.queues.rig import Attached
 
@@ -48,9 +49,9 @@ def test_a_rate_saves_up_one_second_and_then_spaces_deliveries_evenly():
     queue, times = Attached(rate="5/s"), []
     (_, one), (_, two) = queue.stream(1, 99), queue.stream(2, 99)
     queue.run(10)
-    assert not queue.dispatcher.stats().limited_by
+    assert not stats_of(queue.dispatcher).limited_by
     queue.send(*[b"x"] * 30)
-    assert (len(one + two), queue.dispatcher.stats().limited_by) == (5, "rate")
+    assert (len(one + two), stats_of(queue.dispatcher).limited_by) == (5, "rate")
     for _ in range(410):
         queue.run(0.01)
         times += [queue.clock.now()] * (len(one + two) - 5 - len(times))
@@ -76,7 +77,7 @@ def test_a_paused_queue_still_expires_and_is_full_whatever_its_workers_have_room
     queue.send(b"a")
     assert queue.dispatcher.refusal(1, 1, [1], exact=False).code == pb.QUEUE_FULL
     queue.run(2)
-    assert (got, queue.dead, queue.dispatcher.stats().limited_by) == ([], [(b"a", "expired")], "paused")
+    assert (got, queue.dead, stats_of(queue.dispatcher).limited_by) == ([], [(b"a", "expired")], "paused")
 
 
 @pytest.mark.parametrize("fails_over", [False, True])

@@ -6,6 +6,7 @@ from quorumlog.chaos.sim.checks.work_queues import broken_by_dispatcher
 from quorumlog.node.queues import capacity
 from quorumlog.node.queues.requests import calls
 from quorumlog.node.queues.requests.redrive import RedriveStep
+from quorumlog.node.queues.requests.stats import stats_of
 from quorumlog.proto import client_pb2 as pb
 from tests.node.queues.rig import Queue
 
@@ -37,7 +38,7 @@ def test_after_its_lease_only_an_ack_counts():
     queue.run(20)
     queue.settle(b"a", "RENEW")
     queue.run(20)
-    stats = queue.dispatcher.stats()
+    stats = stats_of(queue.dispatcher)
     assert (stats.ready, stats.leased, stats.oldest_age_ms) == (1, 1, 40_000)
     assert queue.settle(b"b", "REJECT").refused == queue.settle(b"b", "ACK").refused == [1]
     assert (queue.receive(), queue.dead) == ([], [])
@@ -115,7 +116,7 @@ def test_a_backlog_stores_no_rows_and_too_many_open_messages_pause_it(monkeypatc
     assert len(queue.receive()) == 3
     queue.run(2)
     assert queue.log.state.stored().ByteSize() < 300
-    assert "new messages wait" in queue.dispatcher.stats().problem
+    assert "new messages wait" in stats_of(queue.dispatcher).problem
     assert queue.call(calls.purge).purged == 4997
     assert len(queue.call(calls.peek, pb.PeekQueueRequest(max_messages=10)).deliveries.records) == 3
 
@@ -127,7 +128,7 @@ def test_queues_share_the_open_messages_of_a_node_and_each_keeps_a_reserve(monke
     for queue, share in ((first, 6), (second, 2)):
         queue.send(*[b"x"] * 10)
         assert len(queue.receive()) == share
-    assert "8 in all queues" in second.dispatcher.stats().problem
+    assert "8 in all queues" in stats_of(second.dispatcher).problem
     first.dispatcher.close(pb.Error())
     assert len(second.receive()) == 4
 
@@ -156,5 +157,5 @@ def test_the_simulator_allows_a_redrive_to_lease_without_a_holder():
     moving = []
     RedriveStep(queue.dispatcher, pb.RedriveQueueRequest(single=True), moving.extend, lambda _: None).start()
     queue.run()
-    assert len(moving) == queue.dispatcher.stats().leased == 1
+    assert len(moving) == stats_of(queue.dispatcher).leased == 1
     assert not list(broken_by_dispatcher(queue.dispatcher))

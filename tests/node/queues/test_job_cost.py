@@ -8,6 +8,7 @@ import pytest
 from quorumlog.node.queues import backlog, capacity, dispatcher, table, workers
 from quorumlog.node.queues.replicated import state
 from quorumlog.node.queues.requests import calls
+from quorumlog.node.queues.requests.stats import stats_of
 from quorumlog.node.util.lazy_heap import LazyHeap
 from quorumlog.proto import client_pb2 as pb
 from tests.node.queues.rig import Queue
@@ -66,8 +67,8 @@ def with_held_messages(count):
     queue.send(*[b"x"] * (10 * count + 100))
     queue.stream(1, 10 * count)
     queue.run(2)
-    queue.dispatcher.stats()
-    return lines_run(lambda: (do_jobs(queue), [queue.dispatcher.stats() for _ in range(100)]))
+    stats_of(queue.dispatcher)
+    return lines_run(lambda: (do_jobs(queue), [stats_of(queue.dispatcher) for _ in range(100)]))
 
 
 def with_idle_workers(count):

@@ -3,13 +3,14 @@
 from functools import partial
 
 from quorumlog.core.queues.key_counts import KeyCounts, merge_keys
-from quorumlog.node.queues.requests import calls, key_stats
+from quorumlog.node.queues.requests import key_stats
+from quorumlog.node.queues.requests.stats import describe, stats_of
 from tests.node.queues.rig import Attached
 
 
 def ask(queue, count=2):
     replies = []
-    calls.describe(queue.dispatcher, 0, partial(key_stats.add_keys, queue.dispatcher, count, replies.append))
+    describe(queue.dispatcher, 0, partial(key_stats.add_keys, queue.dispatcher, count, replies.append))
     queue.run()
     return replies
 
@@ -53,7 +54,7 @@ def test_demand_counts_only_what_limits_and_pauses_let_start():
     queue = Attached(fair_by_key=True, max_running_per_key=2)
 
     def limits():
-        stats = queue.dispatcher.stats()
+        stats = stats_of(queue.dispatcher)
         return stats.demand, stats.limited_by
 
     for key in b"a", b"b":
@@ -65,4 +66,4 @@ def test_demand_counts_only_what_limits_and_pauses_let_start():
     queue.settle(b"a0", "ACK")
     queue.settle(b"b0", "POSTPONE", delay_ms=60_000, pause="PAUSE_QUEUE")
     assert limits() == (2, "paused")
-    assert queue.dispatcher.stats().paused_ms == 60_000
+    assert stats_of(queue.dispatcher).paused_ms == 60_000

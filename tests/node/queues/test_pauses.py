@@ -8,6 +8,7 @@ from quorumlog.common.queues.key_hashes import NO_KEY, hash_of_key
 from quorumlog.node.queues.pauses import current
 from quorumlog.node.queues.pauses.spread import Spread
 from quorumlog.node.queues.requests import calls
+from quorumlog.node.queues.requests.stats import stats_of
 from quorumlog.proto import client_pb2 as pb
 from tests.node.queues.rig import Attached
 
@@ -55,7 +56,7 @@ def test_a_pause_stays_when_its_job_overflows():
     queue = paused(pause="PAUSE_QUEUE", max_length=1, drop_head=True)
     queue.send(b"second")
     assert queue.dead == [(b"first", "overflow")]
-    assert (drain(queue), queue.available(), queue.dispatcher.stats().limited_by) == ([], 0, "paused")
+    assert (drain(queue), queue.available(), stats_of(queue.dispatcher).limited_by) == ([], 0, "paused")
     queue.run(60)
     assert drain(queue) == [b"second"]
 
@@ -138,7 +139,7 @@ def test_a_pause_without_an_end_is_refused(wrong):
     queue.send(b"1")
     queue.receive()
     assert queue.settle(b"1", pause="PAUSE_KEY", **wrong).error.code == pb.INVALID_REQUEST
-    assert queue.dispatcher.stats().leased == 1
+    assert stats_of(queue.dispatcher).leased == 1
 
 
 class FlakyPartitions:

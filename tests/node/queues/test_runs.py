@@ -13,6 +13,7 @@ from quorumlog.node.queues import backlog, dispatcher, runs
 from quorumlog.node.queues.leases import Leases
 from quorumlog.node.queues.memory import DeliveryMemory
 from quorumlog.node.queues.replicated import state
+from quorumlog.node.queues.requests.stats import stats_of
 from quorumlog.proto import client_pb2 as pb
 from tests.node.queues.rig import Attached
 
@@ -112,7 +113,7 @@ def random_work(seed, policy):
         while absent and rng.random() < 0.6:
             reconnect(*absent.popitem(), step)
         queue.run(rng.choice((0, 0.1, 0.1, 2)))
-        seen.append((queue.log.state.stored(), queue.dispatcher.stats(), len(queue.dead)))
+        seen.append((queue.log.state.stored(), stats_of(queue.dispatcher), len(queue.dead)))
     return seen
 
 

@@ -13,6 +13,7 @@ from quorumlog.node.queues.fair import opener
 from quorumlog.node.queues.replicated import packing, removed, state
 from quorumlog.node.queues.requests import calls
 from quorumlog.node.queues.requests.selection import SelectionStep, check_selection
+from quorumlog.node.queues.requests.stats import stats_of
 from quorumlog.proto import client_pb2 as pb
 from tests.node.queues.rig import Attached
 
@@ -120,7 +121,7 @@ def check_random_history(rng, *, fair):
         assert [one.offset for one in peek(queue, start, count).records] == [one for one in keys if one >= start][
             :count
         ]
-        stats = queue.dispatcher.stats()
+        stats = stats_of(queue.dispatcher)
         assert stats.ready + stats.leased + stats.delayed == len(keys)
     queue.run(5)
     while keys:
