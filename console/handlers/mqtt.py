@@ -84,6 +84,7 @@ async def sessions(account: Account, arguments: Arguments) -> Json:
 async def readers(account: Account) -> tuple[list[Json], list[Json]]:
     """Return the rows and the `unknown` that sessions add to the consumers of MQTT's log. Shared ones read queues."""
     try:
+        await account.monitor.snapshot()  # it needs the same permission, and refuses without an audit event
         found = await account.client.mqtt.sessions(limit=ROWS_MAX + 1, timeout=_READERS_SECONDS)
     except (NotAuthorized, Retriable) as error:
         return [], unknown_json([{"what": "the MQTT sessions", "reason": error.message}])

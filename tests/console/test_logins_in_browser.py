@@ -192,6 +192,15 @@ def test_a_teams_user_causes_no_false_finding_or_refusal(site, browser, pki):
     assert [one for one in events if one["event"] == "denied"] == []
 
 
+def test_the_consumers_of_mqtt_cause_no_refusal_for_a_user_who_may_not_see_sessions(site, browser):
+    site.admin.topics.create("mqtt", partitions=1)
+    create_user(site, "meter", *Acl.for_role("meter", "reader", name="mqtt"))
+    log_in(browser, f"{site.url}/topics/mqtt/consumers", "meter")
+    browser.find("#unknown", "MQTT sessions")
+    events = map(json.loads, (site.cluster.node(1).folder / "audit.log").read_text().splitlines())
+    assert [one for one in events if one["event"] == "denied"] == []
+
+
 def test_changing_the_own_password_is_confirmed_on_the_login_page(site, browser):
     create_user(site, "changer")
     log_in(browser, f"{site.url}/users", "changer")
