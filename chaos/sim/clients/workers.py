@@ -7,6 +7,7 @@ from functools import partial
 from typing import Final, override
 
 from quorumlog.chaos.sim.clients.queue_checks import QueueChecks
+from quorumlog.chaos.sim.clients.workload import Workload
 from quorumlog.chaos.sim.cluster.channel import Channel, Stream
 from quorumlog.chaos.sim.cluster.failures import Violation
 from quorumlog.chaos.sim.cluster.node import CALLER
@@ -117,6 +118,17 @@ class StreamWorker(ABC):
             self._frozen_until = now + 1.5 * LEASE_SECONDS
         self._flush(renew=True)
         self._world.after(RENEW_SECONDS, self._tick)
+
+
+async def replace_workers[W: StreamWorker](load: Workload, workers: list[W], new_worker: Callable[[], W]) -> None:
+    """Now and then, kill the oldest worker and start another. Once the faults end, none is `faulty`."""
+    while load.active:
+        if load.misbehaves(0.05):
+            workers.pop(0).die()
+            workers.append(new_worker())
+        await load.sleep(1.0)
+    for worker in workers:
+        worker.faulty = False
 
 
 class SimWorker(StreamWorker):

@@ -9,9 +9,10 @@ from typing import Any, Final
 from quorumlog.chaos.sim.cluster.channel import Channel, Send
 from quorumlog.chaos.sim.cluster.committed_metadata import CommittedMetadata, Condition
 from quorumlog.chaos.sim.cluster.failures import Violation
-from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.node import CALLER, SimNode
 from quorumlog.chaos.sim.cluster.tcp import Disconnected
 from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.util import tasks
 from quorumlog.node.util.tasks import Callback, Task
 from quorumlog.proto import client_pb2 as pb
@@ -20,6 +21,11 @@ USER: Final = "app"
 PASSWORD: Final = b"simulated"
 _DONE: Final = (pb.OK, pb.TOPIC_EXISTS, pb.QUEUE_EXISTS, pb.UNKNOWN_TOPIC, pb.UNKNOWN_QUEUE)
 """Only an earlier attempt of the same change can cause these errors."""
+
+
+def changing_queue(request: pb.CreateQueueRequest | pb.AlterQueueRequest) -> Send:
+    """The call that makes this change."""
+    return lambda api, reply: QueuesApi(api).change_queue(CALLER, request, reply)
 
 
 class Workload:
@@ -116,6 +122,17 @@ class Workload:
             node = self.world.nodes.get(error.leader.node_id) or self.any_node()
             await self.pause(0.4)
         self.on_changed(f"{what} ({error.message or 'ok'})", effect)
+
+    def create_queue(self, request: pb.CreateQueueRequest) -> pb.Queue:
+        """Run the world until every running node knows the new queue."""
+        name = request.name
+
+        def is_known_everywhere() -> bool:
+            return all(name in broker.catalogue.queues for broker in self.world.brokers().values())
+
+        self.spawn(self.change(f"create {name}", changing_queue(request), lambda state: name in state.queues))
+        self.world.run_until(is_known_everywhere, 20.0, f"queue {name} is not created")
+        return self.metadata.catalogue.queues[name]
 
     def on_changed(self, what: str, effect: Condition) -> None:
         self.require(effect not in self.metadata.unmet, f"a change is answered but not committed: {what}")

@@ -6,8 +6,8 @@ from typing import Any, Final, override
 from quorumlog.chaos.sim.clients.fair.checks import DEAD, QUEUE, FairChecks, Pause
 from quorumlog.chaos.sim.clients.queue_checks import Sent
 from quorumlog.chaos.sim.clients.queue_load import RETENTION
-from quorumlog.chaos.sim.clients.workers import LEASE_SECONDS, SimWorker
-from quorumlog.chaos.sim.clients.workload import Workload
+from quorumlog.chaos.sim.clients.workers import LEASE_SECONDS, SimWorker, replace_workers
+from quorumlog.chaos.sim.clients.workload import Workload, changing_queue
 from quorumlog.chaos.sim.cluster.channel import Send
 from quorumlog.chaos.sim.cluster.committed_metadata import CommittedMetadata
 from quorumlog.chaos.sim.cluster.node import CALLER
@@ -61,10 +61,10 @@ class FairLoad(Workload):
         self._steady_clocks = steady_clocks
         self._sequence = 0
         """That of the producer's next record."""
-        self.checks = FairChecks(world, self._create_queue(replicas))
+        self.checks = FairChecks(world, self._create_queues(replicas))
         self._workers = [self._new_worker() for _ in range(2)]
         self.spawn(self._produce())
-        self.spawn(self._replace_workers())
+        self.spawn(replace_workers(self, self._workers, self._new_worker))
         self.spawn_writer(self._operate)
 
     @property
@@ -72,7 +72,7 @@ class FairLoad(Workload):
     def settled(self) -> bool:
         return super().settled and self.checks.drained
 
-    def _create_queue(self, replicas: int) -> pb.Queue:
+    def _create_queues(self, replicas: int) -> pb.Queue:
         """The queue owns its topic, which is then compacted around its jobs, or reads one with retention."""
         rng = self.rng
         policy = pb.QueuePolicy(
@@ -84,34 +84,15 @@ class FairLoad(Workload):
             dead_letters=DEAD,
         )
         policy.MergeFrom(rng.choice(ORDERS))
-        self._create(pb.CreateQueueRequest(name=DEAD, policy=pb.QueuePolicy(dead_letters=""), replicas=replicas))
+        self.create_queue(pb.CreateQueueRequest(name=DEAD, policy=pb.QueuePolicy(dead_letters=""), replicas=replicas))
         if rng.random() < 0.6:
-            return self._create(pb.CreateQueueRequest(name=QUEUE, policy=policy, replicas=replicas))
+            return self.create_queue(pb.CreateQueueRequest(name=QUEUE, policy=policy, replicas=replicas))
         create_topic(self.world, QUEUE, 1, RETENTION, replicas=replicas)
         policy.follows_retention = rng.random() < 0.5
-        return self._create(pb.CreateQueueRequest(name=QUEUE, policy=policy, topic=QUEUE))
-
-    def _create(self, request: pb.CreateQueueRequest) -> pb.Queue:
-        def is_known_everywhere() -> bool:
-            return all(request.name in broker.catalogue.queues for broker in self.world.brokers().values())
-
-        self.spawn(
-            self.change(f"create {request.name}", _changing(request), lambda state: request.name in state.queues)
-        )
-        self.world.run_until(is_known_everywhere, 20.0, f"queue {request.name} is not created")
-        return self.metadata.catalogue.queues[request.name]
+        return self.create_queue(pb.CreateQueueRequest(name=QUEUE, policy=policy, topic=QUEUE))
 
     def _new_worker(self) -> PausingWorker:
         return PausingWorker(self.world, self.checks, self.rng, pauses=self._steady_clocks)
-
-    async def _replace_workers(self) -> None:
-        while self.active:
-            if self.misbehaves(0.05):
-                self._workers.pop(0).die()
-                self._workers.append(self._new_worker())
-            await self.sleep(1.0)
-        for worker in self._workers:
-            worker.faulty = False
 
     async def _call(self, send: Send) -> Any:
         """Repeat a request until it succeeds."""
@@ -167,7 +148,7 @@ class FairLoad(Workload):
         else:
             policy = pb.QueuePolicy(fair_by_key=True, max_running_per_key=self.rng.choice(LIMITS))
         request = pb.AlterQueueRequest(name=QUEUE, policy=policy, fields=["fair_by_key", "max_running_per_key"])
-        await self._call(_changing(request))
+        await self._call(changing_queue(request))
         self.world.count("fairness_switched", policy.fair_by_key != is_fair)
 
     async def _trim(self) -> None:
@@ -180,7 +161,3 @@ class FairLoad(Workload):
         response = await self._call(lambda api, reply: QueuesApi(api).purge_queue(CALLER, SOURCE, reply))
         self.checks.on_purged()
         self.world.count("fair_jobs_purged", response.purged)
-
-
-def _changing(request: pb.CreateQueueRequest | pb.AlterQueueRequest) -> Send:
-    return lambda api, reply: QueuesApi(api).change_queue(CALLER, request, reply)

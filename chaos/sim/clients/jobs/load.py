@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from quorumlog.chaos.sim.clients.jobs.checks import MAX_ATTEMPTS, JobChecks, id_of
 from quorumlog.chaos.sim.clients.jobs.worker import JobWorker
-from quorumlog.chaos.sim.clients.workers import LEASE_SECONDS
+from quorumlog.chaos.sim.clients.workers import LEASE_SECONDS, replace_workers
 from quorumlog.chaos.sim.clients.workload import Workload
 from quorumlog.chaos.sim.cluster.channel import Send
 from quorumlog.chaos.sim.cluster.committed_metadata import CommittedMetadata
@@ -50,14 +50,15 @@ class JobLoad(Workload):
         """By id and term: when the first cancel reached that leader, by its clock."""
         self._senders = 0
         """How many sends are under way."""
-        self._create_queue(remember_seconds, replicas, fair=fair)
+        policy = self._draw_policy(remember_seconds, fair=fair)
+        self.create_queue(pb.CreateQueueRequest(name=QUEUE, policy=policy, replicas=replicas))
         self._workers = [self._new_worker() for _ in range(2)]
         for session in (*[self._send, self._cancel, self._get] * 2, self._wait):
             self.spawn_writer(session)
-        self.spawn(self._replace_workers())
+        self.spawn(replace_workers(self, self._workers, self._new_worker))
         self.spawn(self._finish())
 
-    def _create_queue(self, remember_seconds: int, replicas: int, *, fair: bool) -> None:
+    def _draw_policy(self, remember_seconds: int, *, fair: bool) -> pb.QueuePolicy:
         policy = pb.QueuePolicy(
             remember_ms=remember_seconds * 1000,
             lease_ms=round(LEASE_SECONDS * 1000),
@@ -68,28 +69,10 @@ class JobLoad(Workload):
         )
         if self.rng.random() < 0.5:
             policy.dead_letters = ""
-        request = pb.CreateQueueRequest(name=QUEUE, policy=policy, replicas=replicas)
-
-        def send(api: ClientApi, reply: Callable[[pb.QueueResponse], None]) -> None:
-            QueuesApi(api).change_queue(CALLER, request, reply)
-
-        def is_known_everywhere() -> bool:
-            return all(QUEUE in broker.catalogue.queues for broker in self.world.brokers().values())
-
-        self.spawn(self.change(f"create {QUEUE}", send, lambda state: QUEUE in state.queues))
-        self.world.run_until(is_known_everywhere, 20.0, f"queue {QUEUE} is not created")
+        return policy
 
     def _new_worker(self) -> JobWorker:
         return JobWorker(self.world, self._checks, QUEUE, self.rng, postpones=self._steady_clocks)
-
-    async def _replace_workers(self) -> None:
-        while self.active:
-            if self.misbehaves(0.05):
-                self._workers.pop(0).die()
-                self._workers.append(self._new_worker())
-            await self.sleep(1.0)
-        for worker in self._workers:
-            worker.faulty = False
 
     async def _call(self, send_to: Callable[[SimNode], Send]) -> Any:
         """Make one call, mostly to the leader. Returns None unless it succeeds."""
