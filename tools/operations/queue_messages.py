@@ -11,7 +11,7 @@ from quorumlog.aio.managing import losses
 from quorumlog.aio.queueing.names import find_queue, is_stream, is_work_queue, stored_as
 from quorumlog.aio.queueing.queue_calls import RemoteQueue
 from quorumlog.aio.queueing.redrive import find_dead_letters
-from quorumlog.aio.queueing.scan import Match, OnProgress
+from quorumlog.aio.queueing.scan import Match, OnProgress, Scan
 from quorumlog.core.filters import PARTS
 from quorumlog.errors import InvalidRequest, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
@@ -104,22 +104,27 @@ async def purge_queue(
     stored = stored_as(queue, name)
     call = losses.purge_queue(stored, retrying=retrying, delayed=delayed)
     is_filtered = isinstance(choice, Choice) and choice.selects and choice.offsets is None
-    if guard.confirm is not None and not guard.dry_run:
-        if is_filtered:
-            dry_run = replace(guard, dry_run=True)
-            counted = await purge_queue(client, dry_run, name, vhost, choice, retrying=retrying, delayed=delayed)
-            assert counted.preview is not None
-            counted.preview.require(guard.confirm, guard.confirm_option)
-        elif choice.selects:
+    is_confirmed = guard.confirm is not None and not guard.dry_run
+    if is_confirmed and not is_filtered:
+        if choice.selects:
             raise InvalidRequest("a purge of these messages takes no confirmation", hint="leave it out")
-        else:
-            await check_losses(client, guard, call)
+        await check_losses(client, guard, call)
+    notices: list[str] = []
     if isinstance(choice, Steps):
         remote = await RemoteQueue.find(client._cluster, stored, Deadline(guard.timeout))
         request = pb.RedriveQueueRequest(queue=stored, single=True, discard=True)
         taken = await take_in_steps(guard, remote, request, choice, spare_retrying=not retrying)
+    elif is_confirmed and is_filtered:
+        count = await client.queues._purge_approved(
+            stored,
+            Scan(choice.match, choice.progress, guard.timeout),
+            lambda count: _preview_of_matches(call, name, choice, count).require(guard.confirm, guard.confirm_option),
+            retrying=retrying,
+            delayed=delayed,
+            on_notice=notices.append,
+        )
+        taken = Taken(count, next(iter(notices), None))
     else:
-        notices: list[str] = []
         count = await client.queues.purge(
             stored,
             retrying=retrying,
@@ -136,8 +141,7 @@ async def purge_queue(
     if guard.dry_run and not choice.selects and not taken.more:
         preview = await check_losses(client, guard, call)
     elif guard.dry_run and is_filtered and isinstance(choice, Choice):
-        matches = Loss(kind=Loss.JOBS, owner=Loss.QUEUE, name=name, count=taken.count, is_named=True)
-        preview = Preview(call, [matches], subject=[choice.match.get(part) for part in PARTS])
+        preview = _preview_of_matches(call, name, choice, taken.count)
     purged = Purged(taken)
     if isinstance(choice, Steps):
         is_explained = guard.dry_run or bool(choice.counted)  # such a dry run counts what stays
@@ -150,6 +154,11 @@ async def purge_queue(
     except QuorumlogError as error:  # the purge is done, and must not look as if it had failed
         return Result(purged, preview, unknown=[{"what": f"which messages stay in {name}", "reason": error.message}])
     return Result(Purged(taken, staying=staying), preview)
+
+
+def _preview_of_matches(call: losses.Call, name: str, choice: Choice, count: int) -> Preview:
+    matches = Loss(kind=Loss.JOBS, owner=Loss.QUEUE, name=name, count=count, is_named=True)
+    return Preview(call, [matches], subject=[choice.match.get(part) for part in PARTS])
 
 
 async def _staying(

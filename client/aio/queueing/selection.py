@@ -47,6 +47,10 @@ class Selection:
                 return int(limit)
         return count
 
+    async def find(self) -> list[tuple[int, list[int]]]:
+        """What `apply` would take now, as pairs of a partition and offsets for `take`."""
+        return [page async for page in self._found()]
+
     async def check(self) -> None:
         """Send no offsets, so that a missing permission or target shows before a long scan."""
         await self._queue.redrive(self._request_for(min(self._offsets or [0]), []), self._scan.deadline())

@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from quorumlog.aio.managing.losses import Call
+from quorumlog.aio.queueing.queue_calls import RemoteQueue
 from quorumlog.common.acls import Acl
 from quorumlog.errors import GroupNotEmpty, InvalidRequest
 from quorumlog.tools.notation.positions import Position
@@ -166,5 +167,26 @@ def test_a_filtered_purge_takes_no_more_matches_than_were_counted():
             await purge_queue(client, replace(GUARD, confirm=code), "jobs", None, spam)
         confirmed = replace(GUARD, confirm=refusal.value.shown["confirm"])
         assert (await purge_queue(client, confirmed, "jobs", None, spam)).value.taken.count == 2
+
+    play(act, nodes=1)
+
+
+@pytest.mark.simulated
+def test_a_confirmed_purge_spares_a_match_that_arrives_while_it_searches(monkeypatch):
+    async def act(scene):
+        client = scene.client
+        await client.queues.create("jobs")
+        await client.amqp.publish("", "jobs", b"spam")
+        spam = Choice({"text": "spam"})
+        code = (await purge_queue(client, DRY_RUN, "jobs", None, spam)).preview.code
+
+        async def peek_while_more_arrives(*arguments, peek=RemoteQueue.peek):
+            page = await peek(*arguments)
+            if page.records:
+                await client.amqp.publish("", "jobs", b"later spam")
+            return page
+
+        monkeypatch.setattr(RemoteQueue, "peek", peek_while_more_arrives)
+        assert (await purge_queue(client, replace(GUARD, confirm=code), "jobs", None, spam)).value.taken.count == 1
 
     play(act, nodes=1)
