@@ -84,6 +84,7 @@ sys.exit(main())
 
 def test_ctrl_c_ends_a_wait_for_input_that_it_did_not_interrupt(fake: FakeCluster) -> None:
     """As one that comes in the microseconds before the read begins."""
+    fake.create("t", 1)
     command = [sys.executable, "-c", CTRL_C_THAT_WAKES_NOBODY, "produce", "t", "-b", fake.bootstrap]
     with subprocess.Popen(command, stdin=subprocess.PIPE) as program:
         assert program.wait(SECONDS) == 130
