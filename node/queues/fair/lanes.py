@@ -138,8 +138,13 @@ class Lanes:
 
     def refresh(self) -> None:
         """Apply what has changed."""
-        if not self._changed:
-            return
+        if self._changed:
+            self._place_changed()
+        if self._size_bytes != self._reported_bytes:
+            self._shrink()
+            self._report()
+
+    def _place_changed(self) -> None:
         if self._left:
             for lane, offsets in self._left.items():
                 self._size_bytes -= OFFSET_BYTES * lane.discard(sorted(offsets))
@@ -163,9 +168,6 @@ class Lanes:
                 self._held[key] = count
                 self.held_back += count
         self._changed.clear()
-        if self._size_bytes != self._reported_bytes:
-            self._shrink()
-            self._report()
 
     def _place(self, line: Line, lane: KeyLane, is_allowed: bool) -> int:
         """Give it a place if it may be served, or delete it if it is empty. Returns its count."""

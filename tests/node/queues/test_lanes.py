@@ -14,7 +14,7 @@ from quorumlog.node.queues.fair import opener, turns
 from quorumlog.node.queues.replicated import removed, state
 from quorumlog.node.queues.requests import calls
 from quorumlog.proto import client_pb2 as pb
-from tests.node.queues.rig import Attached
+from tests.node.queues.rig import Attached, Queue
 
 
 def fill(queue, key, count, **options):
@@ -233,3 +233,12 @@ def test_large_jobs_that_share_a_batch_share_its_read(monkeypatch):
     queue.log.read_bytes = 0
     queue.work_until(len(sent))
     assert queue.log.read_bytes < 4 * len(sent) * len(queue_on_entries.VALUE)
+
+
+def test_the_nodes_budget_counts_the_jobs_that_join_a_waiting_key():
+    usage = NodeUsage()
+    queue = Queue(usage, fair_by_key=True)
+    fill(queue, b"a", 1)
+    before = usage.lane_bytes
+    fill(queue, b"a", 1000)
+    assert usage.lane_bytes - before == 8000
