@@ -10,6 +10,7 @@ from functools import partial
 
 import pytest
 
+from quorumlog.node.api import queues
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.kafka.cluster import KafkaClusterApi
 from quorumlog.node.api.kafka.producers import KafkaProducersApi
@@ -229,7 +230,7 @@ def hold(scene, monkeypatch):
         leaders = [(one.replica, "read_index") for one in broker.context.leaders.serving.values()]
         for owner, name in [(broker.cluster, "_forward"), (broker.context.cold, "submit"), *leaders]:
             monkeypatch.setattr(owner, name, holding(broker, getattr(owner, name)))
-    for owner, name in (calls, "peek"), (calls, "describe"), (TimerRunner, "load"):
+    for owner, name in (calls, "peek"), (queues, "describe"), (TimerRunner, "load"):
         monkeypatch.setattr(owner, name, holding(scene.home.broker, getattr(owner, name)))
     return release
 
