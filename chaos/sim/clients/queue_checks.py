@@ -20,7 +20,7 @@ from math import inf
 
 from quorumlog.chaos.sim.cluster.failures import Violation
 from quorumlog.chaos.sim.cluster.world import World
-from quorumlog.core.queues.job import Job
+from quorumlog.core.queues.job import Job, Start
 from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.compaction.state import CompactionState
 from quorumlog.node.queues.replicated.message import QueueMessage
@@ -322,7 +322,9 @@ class QueueChecks:
         other = message.job
         message.job = job
         if other is not None and other._future is None and other.token[0] == job.token[0]:
-            self.require(other.attempt != job.attempt, f"{job} has two holders")
+            # When its stream ends, a session gives up a suspect that no program was allowed to start yet.
+            is_given_up = other._start is Start.UNANNOUNCED and other._session.held.get(job.offset) is not other
+            self.require(is_given_up or other.attempt != job.attempt, f"{job} has two holders")
 
     def settled_everywhere(self, name: str) -> set[int]:
         """The offsets that no leader may deliver from now on, not even a deposed one."""
