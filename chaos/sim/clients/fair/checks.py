@@ -36,6 +36,12 @@ class FairChecks(QueueChecks):
         super().__init__(world, [queue], QUEUE, DEAD)
         self._pauses: dict[int, Pause] = {}
         """By offset: the jobs that a worker has released with a pause."""
+        self._committed_ends_ms: set[int] = set()
+        """When the pauses in the committed state end."""
+        self._ended_ms = 0
+        """The latest end of a pause that has left that state. The next leader's clock may not have reached it yet."""
+        self._still_delayed: set[int] = set()
+        """The offsets that the deciding leader delays, although an earlier one has ended their pause."""
         self._purged_end: float = 0
         """A leader may have purged the jobs below this offset without a commit. Infinite during a purge."""
         self._purged_total = 0
@@ -59,6 +65,10 @@ class FairChecks(QueueChecks):
     def _on_state(self, name: str, state: QueueState, term: int) -> None:
         self._entry_purges = state.totals["purged"] > self._purged_total
         self._purged_total = state.totals["purged"]
+        if name == QUEUE:
+            ends_ms = {pause.ends_ms for pause in state.pauses.values()}
+            self._ended_ms = max([self._ended_ms, *(self._committed_ends_ms - ends_ms)])
+            self._committed_ends_ms = ends_ms
         super()._on_state(name, state, term)
 
     @override
@@ -68,11 +78,18 @@ class FairChecks(QueueChecks):
     @override
     def _predecessors(self, name: str, record: pb.Record) -> list[Message]:
         earlier = super()._predecessors(name, record)
+        if not self._queues[QUEUE].policy.ordered_by_key:
+            earlier = [one for one in earlier if one.record.offset not in self._still_delayed]
         return [one for one in earlier if one.record.key == record.key and one.record.offset >= self._purged_end]
 
     @override
     def on_decided(self, name: str, new: pb.Deliveries) -> None:
         leader = self._leader_in(new.leader_epoch)
+        self._still_delayed = {
+            offset
+            for offset, message in leader.table.open.items()
+            if message.status is Status.DELAYED and message.token is None and message.not_before_ms <= self._ended_ms
+        }
         for record in new.records:
             self._check_pauses(leader, record)
             self._check_limit(leader, record)
@@ -102,6 +119,8 @@ class FairChecks(QueueChecks):
                 continue
             if message.not_before_ms <= leader.clock.earlier_wall_ms():
                 continue  # it only waits for the commit of its release
+            if offset in self._still_delayed:
+                continue
             key_hash = key_hash_of(self.log[offset])
             # Its own pause may be over, and one of its key may have delayed it again.
             holds_all = pause == "queue" and key_hash not in leader.pauses.by_key
