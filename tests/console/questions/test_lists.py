@@ -163,11 +163,13 @@ def _schedules_of_two_virtual_hosts(browser, visit, client, http):
     assert [one["vhost"] for one in http("GET /api/schedules?q=digest")["schedules"]["items"]] == ["lists"]
 
 
-def test_a_message_goes_where_its_form_says(cluster, browser, visit, client, tmp_path):
+def test_a_message_goes_where_its_form_says(cluster, browser, visit, client, http, tmp_path):
     client.topics.create("parcels", partitions=1)
     for name, tags in {"parcels-eu": ["de", "fr"], "parcels-fr": ["fr"], "parcels-all": None}.items():
         client.queues.create(name, topic="parcels", tags=tags)
     client.groups.reset("customs", "parcels", to="earliest")
+    dry_run = {"value": "wine", "tag": "fr", "dry_run": True}
+    until(lambda: "customs" in str(http("POST /api/queues/parcels-eu/records", dry_run)), "the topic knows its group")
     visit("/queues/parcels-eu")
     browser.click("button", "Send message")
     browser.find("#send a", "parcels")
