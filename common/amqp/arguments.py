@@ -190,7 +190,8 @@ def _check_value(name: str, value: object, what: str) -> None:
     elif name == "x-max-age":
         valid, wanted = age_ms(value) > 0, AGE_FORM
     elif name == "x-fair-by":
-        valid, wanted = value == "key", '"key"'
+        valid = value == "key"
+        wanted = '"key"'
     elif bounds := _NUMBERS.get(name) or _POLICY_NUMBERS.get(name):
         low, high = bounds
         valid, wanted = type(value) is int and low <= value <= high, f"an integer from {low} to {high}"
